@@ -52,6 +52,7 @@ HEAVY_FAULTS = (
 LONG_COMPUTATIONS = "tests/unit/server/test_oracle.py::test_long_computations"
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
+STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
 
 PARTS: dict[str, list[Tests | Program]] = {
@@ -84,7 +85,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_interruptions.py", "test_large.py"),
     ],
     "machines: upgrades and installing": [
-        on_machines("test_upgrade.py", "test_installing.py", without=LONG_UPGRADES),
+        on_machines("test_upgrade.py", "test_installing.py", without=(*LONG_UPGRADES, STOPPED_UPGRADES)),
     ],
     "machines: two versions and rescued files": [
         on_machines(*LONG_UPGRADES),
@@ -109,6 +110,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     "popular packages and the web server": [
         Tests("popular", [POPULAR]),
         on_machines("test_web_server.py"),
+    ],
+    "machines: upgrades with all nodes stopped": [
+        on_machines(STOPPED_UPGRADES),
     ],
 }
 

@@ -1,4 +1,4 @@
-"""Names on the machines. machine.sh and the templates use the same ones, and so does each version since 5aab46b."""
+"""Names on the machines. machine.sh and the templates use the same ones, and so does each format since 3."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
 REHEARSAL = "LITEFS_REHEARSAL"  # set for the site's code in the checks and the rehearsal
 FORMAT = 11  # of the files on a machine (DESIGN.md)
+OLDEST_FORMAT = 10  # whose nodes can run beside those of this version
 HOST_SUFFIX = ".litefs.internal"
 PUBLIC_PORT = 443
 RELAY_PORT = 20204
@@ -37,6 +38,7 @@ NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another 
 SCHEDULED = STATE / "scheduled"  # the last result of each scheduled command
 DIRECTORIES = STATE / "directories"  # the kept ones, and the mount points of the shared ones
 DOWNLOAD = STATE / "download"
+EXPORTED = STATE / "exported"  # copies from a release that is too old
 RESTORED = STATE / "restored"
 RESTORED_MOMENTS = STATE / "litefs/restored.json"  # from litefs_recover
 READER_COPY = STATE / "reader_copy"

@@ -16,7 +16,7 @@ CADDY=/var/lib/caddy/.local/share/caddy
 UNITS=/etc/systemd/system
 ZONES=/usr/share/zoneinfo
 SOCKET=/run/litefs-site.socket
-TEMPORARY=("$STATE"/{download,imported,rehearsal,restored})
+TEMPORARY=("$STATE"/{download,exported,imported,rehearsal,restored})
 
 fail() { echo "$*" >&2; exit 1; }
 # Prints a text file, if it exists. A deploy reads hundreds of them, so this starts no program.
@@ -80,11 +80,10 @@ unlock() {
     as_site rm -rf "${TEMPORARY[@]}" 2> /dev/null || true
 }
 
-# A pinned machine keeps its hold, because the litefs_run of 5aab46b ignores the pin.
 reset_lock() {
     flock 8
-    rm -f "$DEPLOY"/{token,migrated,hold-bootstrap,hold-reader,hold-visitors}
-    [ -e "$SITE/unswitched" ] || end_hold
+    rm -f "$DEPLOY"/{token,migrated}
+    end_hold
 } 8>> "$DEPLOY/step"
 
 # locked TOKEN FUNCTION ...: calls a function that changes the machine, unless the deploy has lost its lock.
@@ -150,24 +149,24 @@ memory() {
 }
 
 release_facts() {
-    local path current started stored=() usable=()
+    local path current started served formats=() stored=() usable=()
     current=$(link_name "$SITE/current")
     started=$(link_name "$RUN/started")
     for path in "$SITE"/releases/*; do
         [ ! -e "$path/installed" ] || stored+=("${path##*/}")
+        [ ! -e "$path/installed" ] || formats+=("${path##*/}:$(content "$path/format")")
         has_python "$path/venv" || continue
         [ ! -e "$path/installed" ] || usable+=("${path##*/}")
-        [ "${path##*/}" != "$current" ] || file_fact format "$path/format"
-        if [ "${path##*/}" = "$started" ]; then
-            file_fact started_format "$path/format"
-            file_fact fingerprint "$path/fingerprint"
-        fi
+        [ "${path##*/}" != "$started" ] || file_fact fingerprint "$path/fingerprint"
     done
     echo "stored=${stored[*]}"
     echo "releases=${usable[*]}"
+    echo "formats=${formats[*]}"
     echo "current=$current"
+    echo "started=$started"
     echo "previous=$(link_name "$SITE/previous")"
-    [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
+    served=$(content "$SITE/unswitched")
+    [ ! -e "$SITE/releases/${served:-$current}/files.json" ] || echo "keeps_files=yes"
     path=$SITE/releases/$started
     [ ! -e "$path/lease_ttl" ] || [ ! -e "$SITE/current/lease_ttl" ] || cmp -s "$path/lease_ttl" "$SITE/current/lease_ttl" ||
         echo "other_lease=yes"
@@ -247,7 +246,7 @@ recent_log() {
 }
 
 # status ID: prints the JSON of this release's litefs_status. The node answers sooner, if it has the same settings,
-# secret and packages. Witnesses lack the socket, and so do 050d4e30 and older.
+# secret and packages. Witnesses lack the socket, and so do format 9 and older.
 status() {
     local started answer
     started=$SITE/releases/$(link_name "$RUN/started")
@@ -258,6 +257,12 @@ status() {
     else
         run "$1" python manage.py litefs_status --format=json
     fi
+}
+
+# check_workers ID. The site's user can change the virtual environment, so the program comes from the release's wheel.
+check_workers() {
+    local wheels=("$SITE/releases/$1"/litefs_django-*.whl)
+    PYTHONPATH=${wheels[0]}/litefs_django/deploy/as_root /usr/bin/python3 -PS -m worker_check "$SITE/releases/$1"
 }
 
 # await_server GENERATION: prints "serving", "failed", "outdated" or "crashing", or nothing after 20 seconds. Without a
@@ -380,10 +385,7 @@ install_first_caddy() {
     install_good_caddy
 }
 
-# The configuration of formats before 10 needs the older Caddy.
-needs_good_caddy() {
-    [ -e "$UNITS/litefs-site.socket" ] && ! has_good_caddy && (($(content "$SITE/current/format") + 0 >= 10))
-}
+needs_good_caddy() { [ -e "$UNITS/litefs-site.socket" ] && ! has_good_caddy; }
 
 check_caddy() {
     local fix='This distribution has no newer Caddy. Use Debian 13, or install Caddy 2.8 or later from its makers.'
@@ -402,7 +404,7 @@ install_time_zones() {
 copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec sed -i '' {} +; }
 
 # Requirements can have passwords, which also reach the virtual environments.
-# 482b8005 and older let all users read both.
+# Format 6 and older let all users read both.
 protect_requirements() {
     local path paths=()
     for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
@@ -440,7 +442,7 @@ install_release() {
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
     chgrp litefs-site "$release/environment"
-    # 482b8005 and older have left such links. An error in another release must not stop this one.
+    # Format 6 and older have left such links. An error in another release must not stop this one.
     copy_linked_static "$SITE"/releases/*/static 2> /dev/null || true
     protect_requirements
     chmod 750 "$release/site"
@@ -471,7 +473,7 @@ install_venv() {
     if grep -qs PIP_BUILD_CONSTRAINT "$1/install"; then
         quietly "$1/run" "$1/install" "$2"
     elif ! "$1/run" "$1/install" "$2" &> /dev/null < /dev/null; then
-        # The script of 482b8005 and older builds PySyncObj with the newest setuptools (see templates/install).
+        # A site's copy of the script of format 6 builds PySyncObj with the newest setuptools (see templates/install).
         write "$1/build-constraints.txt" <<< 'setuptools<78'
         quietly "$1/run" env PIP_{,BUILD_}CONSTRAINT="$1/build-constraints.txt" "$1/install" "$2"
     fi
@@ -484,7 +486,7 @@ install_certificates() {
     write /etc/caddy/litefs-authority.pem <<< "$2"
 }
 
-# install_caddy_repair < PROGRAM. The unit has a file of its own, which deploys of 001e453a and older leave alone.
+# install_caddy_repair < PROGRAM. The unit has a file of its own, because it belongs to no release.
 install_caddy_repair() {
     update - "$CONFIG/repair-caddy"
     update <(printf '%s\n' '[Unit]' StartLimitIntervalSec=0 '[Service]' \
@@ -820,7 +822,7 @@ switch_and_publish() { switch "$@"; publish "$3"; }
 
 switch_and_end_hold() { switch "$@"; end_hold; }
 
-# For a replica that has all migrations. Its server starts without litefs_migrate, except under 050d4e30 and older.
+# For a replica that has all migrations. Its server starts without litefs_migrate.
 switch_migrated() { echo "$3" > "$DEPLOY/migrated"; switch_and_end_hold "$@"; }
 
 # No server starts until the next switch, not even after a reboot.
@@ -851,7 +853,6 @@ follow() {
         flock 8
         is_waiting || exit 0
         switch_and_publish "$1" "$2" "$3"
-        [ -e "$DEPLOY/token" ] || end_hold
     ) &> /dev/null < /dev/null &
 }
 
@@ -865,6 +866,15 @@ import_restored() {
     local file
     for file in "${@:2}"; do
         run "$1" python manage.py litefs_import --noinput -- "$file" "$STATE/restored/${file##*/}" || return
+    done
+}
+
+# export_databases ID FILE...: copies these databases with a release that can open the mount.
+export_databases() {
+    local file
+    run "$1" sh -c 'rm -rf "$0" && mkdir -m 700 "$0"' "$STATE/exported"
+    for file in "${@:2}"; do
+        quietly run "$1" python manage.py litefs_export -- "$file" "$STATE/exported/$file"
     done
 }
 
@@ -895,7 +905,6 @@ stop() {
 
 # start_instead ID: starts the node with this release. Its server waits until a deploy has switched.
 start_instead() {
-    touch "$DEPLOY"/hold-{workers,requests} # 5aab46b ignores the pin
     pin
     [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(content "$SITE/unswitched")" ""
     rm -f "$STATE/newest_generation" # a node that has missed a deploy could not become the primary

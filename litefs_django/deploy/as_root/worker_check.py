@@ -1,7 +1,6 @@
 """Prints, as JSON, why the workers of a release do not run. It waits until they have started.
 
-The machine's own Python runs this text as root, so it imports only the standard library. It reads /proc and the
-journal, because workers.py is that of the release with which litefs_run has started. In 5aab46b, it reports no exits.
+The machine's own Python runs this file as root, to read /proc and the journal. So it imports only the standard library.
 """
 
 from __future__ import annotations

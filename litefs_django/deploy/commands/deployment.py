@@ -217,6 +217,7 @@ class Deployment:
         with self._console.step("Checking the machines"):
             self.cluster.connect(stack)
             preflight.check_machines(self.cluster)
+            preflight.check_upgraded(self.cluster.machines)
         if self.cluster.newest is not None:
             self._note_machines("When it is back, `litefs_deploy status` names the next step. Or replace it.")
 
@@ -234,6 +235,7 @@ class Deployment:
             for machine in [each for each in cluster.machines if each not in own]:
                 cluster.give_up(machine, Unreachable(f"{machine} does not run this site yet. Deploy first."))
             preflight.check_operation(cluster, action)
+            preflight.check_upgraded(cluster.machines)
             cluster.read_status()
 
     def remove(self, names: Sequence[str]) -> None:
@@ -247,7 +249,7 @@ class Deployment:
         file, remaining = self._without(names)
         with self._locks() as stack:
             with self._console.step("Checking the machines"):
-                status.deployed(cluster, stack)
+                preflight.check_upgraded(status.deployed(cluster, stack))
             removal = removing.Removal(cluster, self._console, self._temporary, file.project, remaining)
             removal.remove(names, file.path.name, lambda: self.replace_settings(file))
 
@@ -256,6 +258,7 @@ class Deployment:
             with self._console.step("Checking the machines"):
                 self.cluster.connect(stack)
                 replacing.check_replacement(self.cluster, self._console, names)
+                preflight.check_upgraded(self.cluster.machines)
             self._note_machines("Start it, or replace it, too.")
             replacing.replace_machines(self.cluster, self._console, names, self._temporary, self._file.project)
 
@@ -263,7 +266,7 @@ class Deployment:
         """Give up the machines that do not answer, if they are a majority, and continue with the deployed release."""
         with self._locks() as stack:
             with self._console.step("Checking the machines"):
-                status.deployed(self.cluster, stack)
+                preflight.check_upgraded(status.deployed(self.cluster, stack))
             file, remaining = self._without(removing.find_lost(self.cluster))
             removal = removing.Removal(self.cluster, self._console, self._temporary, file.project, remaining)
             removal.recover(file.path.name, lambda: self.replace_settings(file))

@@ -93,7 +93,6 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
         raise DeployError(
             "`litefs_deploy download` needs a running node with data. Start one with `litefs_deploy restart NODE`."
         )
-    cluster.require_this_version(machine, "`litefs_deploy download`")
     if machine is not cluster.primary:
         console.note(f"Warning: there is no primary, and {machine.name} may lack the last writes.")
     if unfinished := cluster.unfinished:

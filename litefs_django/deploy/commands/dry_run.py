@@ -4,36 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
-from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import RELEASES, Call, Machine
+from litefs_django.deploy.machines.deployed_secrets import read_settings
+from litefs_django.deploy.machines.machine import RELEASES, Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import migrating, rollback, switching
+from litefs_django.deploy.rollout import migrating, rollback, switching, upgrading
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, names
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.moments import format_moment, parse_moment
 
-# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
-_STATE = f"""
-import django, json
-django.setup()
-from django.conf import settings
-from django.db import connections
-from django.db.migrations.recorder import MigrationRecorder
-from litefs_django import conf
-applied = {{it: list(MigrationRecorder(connections[it]).applied_migrations()) for it in conf.databases()}}
-state = {{"applied": applied, "has_backup": bool(settings.LITEFS.get("BACKUP")), "time_zone": settings.TIME_ZONE}}
-print({layout.RESULT!r}, json.dumps(state))
-"""
 _NO_WAIT = "Writes: continue during the switch."
 
 
@@ -41,6 +28,7 @@ def plan_deploy(
     cluster: Cluster, release: Release, lease_ttl: str, find_pending: Callable[..., Any], *, keeps_serving: bool
 ) -> Iterator[str]:
     yield _describe_switch(release, History(cluster).deployed)
+    stops_all = upgrading.must_stop_all(cluster)
     state = None
     if cluster.primary:
         # This deploy may repair a release that does not load.
@@ -51,13 +39,18 @@ def plan_deploy(
     else:
         found = find_pending(applied=state["applied"])
         yield f"Migrations: {', '.join(found['names']) or 'none'}."
-        if found["names"]:
+        if stops_all:
+            yield "The deploy first tries the release on a copy of the database, while the site serves."
+        elif found["names"]:
             yield from _describe_migrating(cluster, found, keeps_serving=keeps_serving)
         else:
             yield _NO_WAIT
         if found["has_later_migrations"]:
             yield "Warning: the database has migrations that this release lacks, so the deploy may ask or refuse."
-    yield from _describe_restarts(cluster, release, lease_ttl, cluster.machines)
+    if stops_all:
+        yield f"Warning: {upgrading.describe_stop(cluster)}"
+    else:
+        yield from _describe_restarts(cluster, release, lease_ttl, cluster.machines)
     yield "Only the deploy shows whether the release installs and starts on the machines."
 
 
@@ -91,7 +84,7 @@ def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
         yield "Migrations and writes: unknown until the rollback has a primary with both releases."
     else:
         currents = [machine.facts.current for machine in cluster.data_nodes]
-        way, _, may_migrate = rollback.compare(partial(_ask_task, primary), primary, sources, currents, target)
+        way, _, may_migrate = rollback.compare(primary.ask_task, primary, sources, currents, target)
         yield f"Migrations to unapply: {', '.join(way.names) or 'none'}."
         if way.kept:
             yield way.describe_kept()
@@ -149,7 +142,7 @@ def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: l
 
 
 def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up: list[Machine]) -> str:
-    running_ttls = {_lease_ttl(each, each.ask("link_name", str(layout.STARTED))) for each in changed}
+    running_ttls = {_lease_ttl(each, each.facts.started) for each in changed}
     if lease_ttl and running_ttls - {"", lease_ttl}:
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
     if all(switching.can_restart(cluster, up, each) for each in changed):
@@ -163,10 +156,11 @@ def _lease_ttl(machine: Machine, release: str) -> str:
 
 
 def _read_state(primary: Machine) -> Any:
-    return read_result(primary.ask("run", primary.facts.current, "python", "-c", _STATE))
-
-
-def _ask_task(machine: Machine, release: str, name: str, **arguments: object) -> Any:
-    """Return the result of a task that only reads."""
-    call = Call.of_task(release, name, arguments)
-    return read_result(machine.call(*call.words, data=call.data).decode(errors="replace"))
+    current = primary.facts.current
+    if not primary.facts.is_older(current, 11):
+        return primary.ask_task(current, "read_state")
+    # Format 10 and older lack that task. A release that has served has applied all its migrations, and the restore
+    # itself notices a missing backup.
+    applied = [name.split(".", 1) for name in primary.ask_task(current, "known_migrations")]
+    (time_zone,) = read_settings(primary, current, "TIME_ZONE")
+    return {"applied": {"": applied}, "has_backup": True, "time_zone": time_zone}

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.undoing import describe_undo
-from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -26,18 +22,6 @@ from litefs_django.deploy.rollout.moving_uploads import UploadMove, hidden_direc
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
-
-# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
-# `litefs_migrate --check` has the same exit code for missing migrations as for any other error.
-_FITS = f"""
-import django, json
-django.setup()
-from django.db import connections
-from django.db.migrations.executor import MigrationExecutor
-from litefs_django import conf
-executors = [MigrationExecutor(connections[alias]) for alias in conf.databases()]
-print({layout.RESULT!r}, json.dumps(not any(it.migration_plan(it.loader.graph.leaf_nodes()) for it in executors)))
-"""
 
 
 class Restore:
@@ -54,7 +38,7 @@ class Restore:
         self._console = console
         self._typed = typed
         self._install = partial(installing.install_stored, cluster, console, directory=temporary)
-        self.primary = cluster.require_primary("`litefs_deploy restore`")
+        self.primary = cluster.require_primary()
         self._history = history = History(cluster)
         self.last = last = history.last
         if history.is_removing:
@@ -75,7 +59,9 @@ class Restore:
     def find_earlier(self, nodes: list[str]) -> str:
         """Return the release for data from before the current one's migrations, or ""."""
         is_other = self._earlier not in ("", self.current)
-        return self._earlier if is_other and installing.can_run(self._cluster, self._earlier, nodes) else ""
+        if not is_other or self._cluster.is_too_old(self._earlier):
+            return ""
+        return self._earlier if installing.can_run(self._cluster, self._earlier, nodes) else ""
 
     def run(self, *, replaces_secrets: bool = False) -> None:
         cluster = self._cluster
@@ -119,8 +105,7 @@ class Restore:
             size = int(primary.ask("size_of", str(layout.RESTORED)))
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
-        # 482b8005 and older do not report the exact moment.
-        exact = found.get("moment", self._typed)
+        exact = found["moment"]
         if self.last.action == "--restore" and self.last.is_done and exact == self.last.moment:
             problem = (
                 f"The data was already restored to {exact}. Another restore undoes the writes since then, so it needs "
@@ -128,16 +113,11 @@ class Restore:
             )
             console.insist(problem, "Restore again")
         console.note("\n".join(found["lines"]))
-        if not found.get("keeps_ids"):  # 5fa90df5 and older
-            console.note(
-                f"Warning: release {release.id} has an earlier version of litefs_django. {MAY_BE_REUSED} To prevent "
-                "that, deploy this version first."
-            )
         previous = self._previous
         if not fits:
             current = release
             release, previous = self._choose_for_older_data(current)
-            if found.get("can_try"):  # the machines' files of format 10 and older have no such task
+            if found.get("can_try"):  # format 10 has no such task
                 self._try_migrations(current, will_apply=release is current)
         console.note(IN_THE_DATA)
         is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
@@ -211,16 +191,21 @@ class Restore:
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
-    return bool(_run_on_copies(machine, release, "-c", _FITS))
+    if not machine.facts.is_older(release, 11):
+        return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
+    # Format 10 lacks that task. The check has the same exit code for any error, so the first command rules those out.
+    machine.manage_on_copies(release, layout.RESTORED, "showmigrations")
+    try:
+        machine.manage_on_copies(release, layout.RESTORED, "litefs_migrate", "--check")
+    except Unreachable:
+        raise
+    except DeployError:
+        return False
+    return True
 
 
 def _is_too_new(machine: Machine, current: str, older: str) -> bool:
     """Return True if the copies have some of the current release's migrations, with which the older one cannot run."""
-    arguments = json.dumps({"known": machine.task(older, "known_migrations")}).encode()
-    way = _run_on_copies(machine, current, "manage.py", "litefs_deploy", "--task=plan_way_back", data=arguments)
+    known = machine.task(older, "known_migrations")
+    way = machine.task_on_copies(current, layout.RESTORED, "plan_way_back", known=known)
     return bool(way["names"] or way["obstacles"])
-
-
-def _run_on_copies(machine: Machine, release: str, *arguments: str, data: bytes = b"") -> Any:
-    variables = [f"{name}={value}" for name, value in layout.offline_variables(layout.RESTORED).items()]
-    return read_result(machine.change("run", release, "env", *variables, "python", *arguments, data=data))

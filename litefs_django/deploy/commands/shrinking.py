@@ -14,7 +14,7 @@ _COPIES = 4  # litefs_shrink's, and the reader's
 
 def shrink(cluster: Cluster, console: Console, alias: str) -> None:
     cluster.require_all("`litefs_deploy shrink`")
-    primary = cluster.require_primary("`litefs_deploy shrink`")
+    primary = cluster.require_primary()
     servers = cluster.data_nodes
     sizes = primary.task(primary.facts.current, "sizes")
     if alias not in sizes:

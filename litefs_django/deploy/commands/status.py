@@ -18,7 +18,10 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health, preflight
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.deployed_secrets import read_keys
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.rollout.installing import names
+from litefs_django.deploy.rollout.upgrading import too_old
 from litefs_django.moments import format_moment
 
 _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
@@ -65,8 +68,7 @@ def manage(cluster: Cluster, arguments: Sequence[str], node: str | None = None) 
 def secret_key(cluster: Cluster) -> str:
     """Return the SECRET_KEY that the site uses."""
     machine = deployed(cluster)[0]
-    code = "from django.conf import settings; print('', settings.SECRET_KEY, sep='\\n')"
-    return machine.ask("run", machine.facts.current, "python", "-c", code).rpartition("\n")[2]
+    return read_keys(machine, machine.facts.current)[0]
 
 
 def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -> int:
@@ -80,6 +82,8 @@ def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -
     console.note("")
     _read_nodes(cluster, console, machines, shows_tables=not is_brief)
     flaws, warnings = visit.result()
+    if old := too_old(cluster):
+        warnings.append(f"The litefs_django on {names(old)} is too old for most subcommands. A deploy upgrades it.")
     for warning in warnings:
         console.note(f"Warning: {warning}")
     new = [each.name for each in cluster.machines if not each.facts.current and each.name in release.nodes]
@@ -125,7 +129,7 @@ def _show_origins(console: Console, machines: Sequence[Machine]) -> None:
 def _describe_origin(machine: Machine, id: str) -> str:
     release = machine.read_release(id)
     if not release.packed_at:
-        # 5fa90df5 and older record neither the commit nor the date.
+        # Format 8 and older record neither the commit nor the date.
         return f"commit not recorded, installed {format_moment(int(machine.ask('installed_at', id)))}"
     packed = f"packed {format_moment(release.packed_at)}"
     if not release.commit:

@@ -20,6 +20,7 @@ from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.console import Console
@@ -93,11 +94,9 @@ class Cluster:
                 return machine
         raise DeployError(f"There is no node {name!r}. Choose from: {', '.join(self.deploy.machines)}.")
 
-    def require_primary(self, command: str) -> Machine:
+    def require_primary(self) -> Machine:
         self.wait_until_healthy([])
-        primary = self.wait_for_primary()
-        self.require_this_version(primary, command)
-        return primary
+        return self.wait_for_primary()
 
     def wait_for_primary(self) -> Machine:
         if self.primary is None:
@@ -106,17 +105,15 @@ class Cluster:
         return self.primary
 
     def require_all(self, command: str) -> None:
-        """Raise DeployError unless all nodes run this version of litefs_django, and are in sync."""
+        """Raise DeployError unless all nodes run, and are in sync."""
         down = [*self.absent, *(each for each in self.machines if each not in self.running)]
         if down:
             raise DeployError(f"{command} needs all nodes, but {down[0]} is down. Start it, or replace it.")
-        for machine in self.machines:
-            self.require_this_version(machine, command)
         self.wait_until_healthy(self.machines)
 
-    def require_this_version(self, machine: Machine, command: str) -> None:
-        if not machine.is_up_to_date:
-            raise DeployError(f"{command} needs this version of litefs_django on {machine.name}. Deploy first.")
+    def is_too_old(self, release: str) -> bool:
+        """Return True if this stored release cannot run beside this version."""
+        return any(machine.facts.is_older(release, layout.OLDEST_FORMAT) for machine in self.machines)
 
     def has_majority(self, machines: Iterable[Machine]) -> bool:
         """Return True if these machines include most of the voters. Before a status is read, all count as voters."""
@@ -187,7 +184,7 @@ class Cluster:
             return None
         last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
         if self.newest and self.newest.facts.generation > last.generation:
-            # 482b8005 and older switch without storing an intent.
+            # Format 6 and older switch without storing an intent.
             return None
         return last
 
@@ -290,7 +287,7 @@ class Cluster:
         if "problems" in self.status:
             found = [from_json(Problem, each) for each in self.status["problems"]]
             return [problem for problem in found if problem.rule is not Rule.UNFINISHED]
-        # 5aab46b reports only texts, without ids.
+        # Format 3 reports only texts, without ids. So does `litefs_deploy status` if no node answers.
         return [Problem(reason) for reason in self.status.get("reasons", ["No node is running."])]
 
     def list_problems(self, *more: str, without: Rule | None = None) -> str:

@@ -2,18 +2,45 @@
 
 from __future__ import annotations
 
+import ast
 import hmac
 import json
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
+from litefs_django.deploy.common.site import read_result
+from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import from_shell
 from litefs_django.deploy.packing.release import Release
 
+_SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for a rollback
+_PYTHON = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-m")
+
 
 def read_variables(machine: Machine, release: str) -> dict[str, str]:
     return from_shell(machine.ask("release_file", release, "environment"))
+
+
+def read_keys(machine: Machine, release: str) -> list[str]:
+    """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load."""
+    if machine.facts.is_older(release, 11):  # format 10 and older lack the program
+        key, fallbacks = read_settings(machine, release, "SECRET_KEY", "SECRET_KEY_FALLBACKS")
+        return [str(each) for each in (key, *fallbacks)]
+    return list(read_result(machine.ask("run", release, *_PYTHON, "litefs_django.deploy.on_machine.secret_keys")))
+
+
+def read_settings(machine: Machine, release: str, *names: str) -> list[Any]:
+    """Return settings of a release of any format. Raise DeployError unless their values are literals."""
+    output = machine.ask("run", release, *_PYTHON, "django", "diffsettings", "--all")
+    # A default value begins with ###.
+    texts = dict(re.findall(r"(?m)^(?:### )?(\w+) = (.*)$", output))
+    try:
+        return [ast.literal_eval(texts[name]) for name in names]
+    except (KeyError, SyntaxError, ValueError):
+        raise DeployError(f"Cannot read {' and '.join(names)} of release {release}. Deploy first.") from None
 
 
 @dataclass(frozen=True)
@@ -38,10 +65,10 @@ class DeployedSecrets:
             variables=variables,
             generated_key=facts.secret_key,
             salt=facts.litefs_secret,
-            # 5aab46b lacks these two keys.
+            # Format 3 lacks these two keys.
             replaced=fields.get("replaced_secrets", []),
             requirements_time=fields.get("requirements_time", ""),
-            # 482b8005 and older lack this one.
+            # Format 6 and older lack this one.
             known_warnings=fields.get("known_warnings", ()),
             release=Release.parse(manifest.encode()),
         )

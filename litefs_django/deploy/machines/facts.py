@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
+
+
+def _parse_formats(text: str) -> dict[str, int]:
+    pairs = (word.partition(":") for word in text.split())
+    return {id: int(number or 0) for id, _, number in pairs}
+
 
 _PARSERS: dict[str, Callable[[str], object]] = {
     "str": str,
     "int": lambda text: int(text or 0),
     "bool": bool,
     "Sequence[str]": str.split,
+    "Mapping[str, int]": _parse_formats,
     "Intent | None": Intent.parse,
 }
 
@@ -47,16 +55,16 @@ class Facts:
     litefs: str = ""  # the paths of the installed programs
     stored: Sequence[str] = ()  # the releases whose archive it has
     releases: Sequence[str] = ()  # those of them that can run
+    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 for format 5 and older
     current: str = ""
     previous: str = ""
     last_served: str = ""  # the release that it had when it was pinned; "" unless it is pinned
     generation: int = 0  # of its last switch; 0 before the first one
     intent: Intent | None = None
-    format: int = 0  # of the current release; 0 for 5aab46b
-    keeps_files: bool = False  # False for 5aab46b, which deletes the site's files with their release
+    keeps_files: bool = False  # False while format 3 has served last, which deletes the site's files
 
     service: str = ""  # systemd's state of litefs_run
-    started_format: int = 0  # of the release of litefs_run
+    started: str = ""  # the release of litefs_run, also after its end
     fingerprint: str = ""  # of the release of litefs_run
     has_other_lease: bool = False  # True if litefs_run has another LEASE_TTL than the current release
     server: Sequence[str] = ()  # its state, release and generation
@@ -71,6 +79,18 @@ class Facts:
             printed_name = fact.name.removeprefix("has_")
             values[fact.name] = parse(found.get(printed_name, ""))
         return cls(**values)  # type: ignore[arg-type]
+
+    def is_older(self, release: str, format: int) -> bool:
+        """Return True if the machine has this release, and its format is lower than this one."""
+        return release in self.formats and self.formats[release] < format
+
+    @property
+    def is_too_old(self) -> bool:
+        """True if the node runs, or would start, with a release that cannot run beside this version."""
+        releases = [self.current]
+        if self.service not in ("inactive", "failed"):
+            releases.append(self.started)
+        return any(self.is_older(release, layout.OLDEST_FORMAT) for release in releases)
 
     @property
     def server_state(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.as_root import worker_check
@@ -12,7 +11,7 @@ from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import RELEASES, Machine
+from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import PublicSide, addresses_of, addresses_of_machines, public_address
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import State
@@ -48,7 +47,7 @@ def visit_site(
         side = PublicSide(machine, public_address(machine, release.domain))
         found = visit(side, may_be_closed=has_balancer)
         if not side.is_reached and not is_caddy_running(machine):
-            # As in litefs_status, which lacks this problem if the node is down or runs 5aab46b.
+            # As in litefs_status, which lacks this problem if the node is down.
             return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
         return found
 
@@ -96,9 +95,9 @@ def worker_problems(cluster: Cluster, release: Release) -> list[str]:
     primary = cluster.primary
     if primary is None:
         return ["The workers were not checked, because no primary answers."]
-    source = Path(worker_check.__file__).read_text("utf-8")
-    directory = f"{RELEASES}/{primary.facts.current}"
-    faults = json.loads(primary.ask("/usr/bin/python3", "-I", "-c", source, directory))
+    if primary.facts.is_too_old:
+        return ["The workers were not checked, because their litefs_django is too old. A deploy upgrades it."]
+    faults = json.loads(primary.ask("check_workers", primary.facts.current))
     return [Rule.WORKER_EXITS.problem(f"{primary.name}: {fault}", fix=worker_check.FIX).with_fix for fault in faults]
 
 

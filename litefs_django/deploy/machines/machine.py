@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from litefs_django._litefs.system.threads import Loop
+from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.facts import Facts
@@ -35,7 +36,6 @@ _READ_SCRIPT = 'LC_ALL=C; read -r size && read -r -N "$size" script'
 _RUN_SCRIPT = ("bash", "--norc", "-c", f'echo {_BEGIN} >&2; {_READ_SCRIPT} && eval "$script"')
 _HEARTBEAT = 5.0  # seconds
 _SSH_FAILED = 255
-_HAS_ALL_TASKS = 6  # the format of 482b8005; 5aab46b lacks some tasks
 
 
 def resolve_destination(destination: str) -> str:
@@ -93,11 +93,6 @@ class Machine:
     @property
     def is_locked_by_other(self) -> bool:
         return self.facts.is_locked and not self._token
-
-    @property
-    def is_up_to_date(self) -> bool:
-        """True if the machine's release has all tasks that this version of litefs_django calls."""
-        return self.facts.format >= _HAS_ALL_TASKS
 
     def command(self, *remote: str, options: tuple[str, ...] = ("-T",)) -> list[str]:
         """Return the command line of ssh that runs a program as root."""
@@ -188,6 +183,20 @@ class Machine:
         """Return the result of a function of on_machine/tasks.py in this release."""
         call = Call.of_task(release, name, arguments)
         return read_result(self.change(*call.words, data=call.data))
+
+    def ask_task(self, release: str, name: str, /, **arguments: object) -> Any:
+        """Like `task`, for one that only reads. It needs no lock."""
+        call = Call.of_task(release, name, arguments)
+        return read_result(self.call(*call.words, data=call.data).decode(errors="replace"))
+
+    def task_on_copies(self, release: str, directory: Path, name: str, /, **arguments: object) -> Any:
+        """Like `task`, with the plain databases in this directory in place of those on the mount."""
+        data = json.dumps(arguments).encode()
+        return read_result(self.manage_on_copies(release, directory, "litefs_deploy", f"--task={name}", data=data))
+
+    def manage_on_copies(self, release: str, directory: Path, *arguments: str, data: bytes = b"") -> str:
+        variables = [f"{name}={value}" for name, value in layout.offline_variables(directory).items()]
+        return self.change("run", release, "env", *variables, "python", "manage.py", *arguments, data=data)
 
     def call(
         self,

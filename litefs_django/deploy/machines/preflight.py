@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import ip_address
 
@@ -104,6 +104,17 @@ def check_operation(cluster: Cluster, action: str) -> None:
     if action in ("--shrink", "--update") and pinned:
         command = f"`litefs_deploy {word_for(action)}`"
         raise DeployError(f"{command} cannot run: an interrupted command has left {pinned[0].name} without a server.")
+
+
+def check_upgraded(machines: Iterable[Machine]) -> None:
+    """Raise DeployError if a machine still needs the deploy that upgrades it, or the end of that deploy."""
+    for machine in machines:
+        facts = machine.facts
+        if facts.is_too_old or facts.is_older(facts.last_served, layout.OLDEST_FORMAT):
+            raise DeployError(
+                f"The litefs_django on {machine.name} is too old for this command. Deploy first, which upgrades it. Or "
+                "run the command with the version of litefs_django that has deployed the site."
+            )
 
 
 def _check_not_retired(cluster: Cluster, machine: Machine) -> None:

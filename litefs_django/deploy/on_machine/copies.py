@@ -38,8 +38,8 @@ _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is
 
 
 def names() -> dict[str, str]:
-    """Return the file name of each alias."""
-    return {each.alias: each.name for each in conf.read().databases}
+    """Return the file name of each alias. This also works with the offline settings."""
+    return {alias: Path(each["NAME"]).name for alias, each in conf.databases().items()}
 
 
 def export(
@@ -164,6 +164,7 @@ def restore_copies(moment: str) -> dict[str, object]:
             if doubt:
                 lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
     exact = parse_moment(moment).isoformat(" ")
+    # Without `keeps_ids`, the litefs_deploy of format 10 warns that ids may be used again.
     return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True, "can_try": True}
 
 

@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -52,17 +53,30 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     """
     # This process has just loaded the site. Each of the processes that a hold starts will need as long.
     start_seconds = _age()
-    return _run_isolated(lambda site: _rehearse(site, start_seconds, Path(release), domain, path))
-
-
-def _rehearse(site: IsolatedSite, start_seconds: float, release: Path, domain: str, path: str) -> dict[str, Any]:
-    pending = _pending_by_alias()
-    if not pending:
+    if not _pending_by_alias():
         return {"names": [], "flaws": {}}
+    export = partial(copies.export, _DIRECTORY, is_checked=False)
+    return _run_isolated(lambda site: _rehearse(site, export, start_seconds, Path(release), domain, path))
+
+
+def rehearse_exported(release: str, domain: str, path: str) -> dict[str, Any]:
+    """Like `rehearse`, in a process that uses the exported databases. Request the page also without migrations."""
+    start_seconds = _age()
+    try:
+        return _run_isolated(lambda site: _rehearse(site, _copy_exported, start_seconds, Path(release), domain, path))
+    finally:
+        connections.close_all()
+        shutil.rmtree(layout.EXPORTED, ignore_errors=True)
+
+
+def _rehearse(
+    site: IsolatedSite, copy: Callable[[], object], start_seconds: float, release: Path, domain: str, path: str
+) -> dict[str, Any]:
+    pending = _pending_by_alias()
     leftovers = {alias: Leftovers(connections[alias], migrations.known_migrations()) for alias in pending}
     try:
         began = time.monotonic()
-        copies.export(_DIRECTORY, is_checked=False)
+        copy()
         export_seconds = time.monotonic() - began
         sizes = _sizes()
         migrate_seconds, changes = _migrate(site)
@@ -117,6 +131,13 @@ def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
     with suppress(NeedsOnlineSettings):
         return attempt(has_online_settings=False)
     return attempt(has_online_settings=True)
+
+
+def _copy_exported() -> None:
+    shutil.rmtree(_DIRECTORY, ignore_errors=True)
+    # This empties the WAL of each database that this process has opened.
+    connections.close_all()
+    shutil.copytree(layout.EXPORTED, _DIRECTORY)
 
 
 def _copy_restored() -> None:
@@ -233,7 +254,9 @@ def _size(path: Path) -> int:
 
 
 def _request_time() -> float:
-    """Return the seconds of a request to the mount."""
+    """Return the seconds of a request to the mount, or 0 in a process that uses the exported databases."""
+    if not conf.is_enabled():
+        return 0.0
     settings = conf.read()
     path = settings.mount_path / settings.databases[0].name
     began = time.monotonic()

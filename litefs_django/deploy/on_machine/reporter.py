@@ -144,5 +144,5 @@ class Reporter:
 
 
 def _read_manifest() -> dict[str, Any]:
-    """Return the current release's fields. Another version may have written them, and 5aab46b has no "schedule"."""
+    """Return the current release's fields. Another version may have written them."""
     return dict(json.loads((layout.CURRENT / "release.json").read_bytes()))

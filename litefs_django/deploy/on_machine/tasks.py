@@ -6,30 +6,31 @@ Arguments and results are JSON. A later version of litefs_django calls the tasks
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from django.conf import settings
 from django.core.checks import run_checks
 from django.db import OperationalError, connections
+from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.db.evidence import confirmed_reads
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, migrations, moved_uploads, unapplying
 from litefs_django.deploy.on_machine.key_hash import record_key
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
-from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_restored
+from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_exported, rehearse_restored
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.on_machine.trial import try_server
+from litefs_django.deploy.on_machine.undo_check import check_undo
 
 
 def certificates() -> list[str]:
@@ -48,13 +49,13 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     errors = check_texts(message for message in messages if message.is_serious())
     if errors:
         raise DeployError("\n".join(errors))
-    is_migrated = False
+    has_all = False
     has_later = False
     if is_litefs_mounted(conf.read()):
         mount_shared(Path(release), conf.read().run_path, is_trial=True)
         try:
             migrations.refuse_partly_unapplied()
-            is_migrated = not any(migrations.pending_migrations(alias) for alias in conf.databases())
+            has_all = is_migrated()
             has_later = any(migrations.has_unknown_migrations(alias) for alias in conf.databases())
         except OperationalError:
             # The server can be tried without a readable database.
@@ -63,21 +64,33 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     flaws = {}
     if not conf.read().cluster.this_node.is_witness:
         # The page may need the new tables. In that case, the rehearsal requests it.
-        page = path if is_migrated else None
+        page = path if has_all else None
         flaws = try_server(Path(release), domain, page, {})
-    return {"is_migrated": is_migrated, "has_later_migrations": has_later, "flaws": flaws}
+    return {"is_migrated": has_all, "has_later_migrations": has_later, "flaws": flaws}
 
 
-def unapply(known: list[str], directory: str = "") -> str:
+def is_migrated() -> bool:
+    return not any(migrations.pending_migrations(alias) for alias in conf.databases())
+
+
+def read_state() -> dict[str, object]:
+    """Return what a dry run needs to know about the deployed site."""
+    applied = {alias: list(MigrationRecorder(connections[alias]).applied_migrations()) for alias in conf.databases()}
+    has_backup = bool(settings.LITEFS.get("BACKUP"))
+    return {"applied": applied, "has_backup": has_backup, "time_zone": settings.TIME_ZONE}
+
+
+def database_files() -> list[str]:
+    return list(copies.names().values())
+
+
+def unapply(known: list[str], directory: str) -> str:
     """Copy the databases, then unapply the migrations that are not `known`. Return the directory of the copies.
 
     Another call continues after an interruption. It keeps the copies if `directory` has them.
     """
-    # 482b8005 and older pass no directory.
-    default = layout.STATE / "before_rollback" / f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
-    path = Path(directory or default)
-    unapplying.copy_and_unapply(known, path)
-    return str(path)
+    unapplying.copy_and_unapply(known, Path(directory))
+    return directory
 
 
 def check_alerts() -> list[str]:
@@ -96,20 +109,25 @@ _ALL: list[Callable[..., object]] = [
     check_alerts,
     check_stored_domains,
     check_stored_links,
+    check_undo,
     copies.copy_all,
     copies.copy_for_reading,
     copies.restore_copies,
     copies.sizes,
+    database_files,
     databases_with_tables,
     import_uploads,
     inspect_restored,
+    is_migrated,
     migrations.known_migrations,
     moved_uploads.copy_uploads,
     moved_uploads.delete_uploads,
     moved_uploads.size_of_uploads,
     plan_way_back,
+    read_state,
     record_key,
     rehearse,
+    rehearse_exported,
     rehearse_restored,
     trial,
     unapply,

@@ -11,8 +11,6 @@ from litefs_django.deploy import layout
 def without_site_variables() -> dict[str, str]:
     """Return this process's variables without those of ENV_FILE. The script `run` adds those of its own release."""
     variables = dict(os.environ)
-    # The `run` of 5aab46b keeps this variable, and would import another release's code.
-    variables.pop("PYTHONPATH", None)
     try:
         assignments = (layout.STARTED / "environment").read_text("utf-8")
     except FileNotFoundError:

@@ -12,7 +12,7 @@ from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import installing, new_cluster, rebuilding
+from litefs_django.deploy.rollout import installing, new_cluster, rebuilding, upgrading
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -53,23 +53,25 @@ class Rollout:
     ) -> None:
         """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
         cluster = self._cluster
-        running = cluster.running
         had_data = any(machine.facts.has_data for machine in cluster.machines)
         self._check_data_is_settled()
         if is_new_site and not self._current:
             new_cluster.mark_as_new_site(cluster)
         installing.install(cluster, self._console, release, archive)
-        is_up = bool(self._current and cluster.primary)
+        stops_all = upgrading.must_stop_all(cluster)
+        upgrading.stop_left_behind(cluster, self._console)
+        running = cluster.running
+        is_up = bool(self._current and cluster.primary) and not stops_all
         if has_database_cache and is_up:  # the trial's page may use the cache
             cluster.wait_for_primary().manage("createcachetable", release=release.id)
         self._move = self._plan_move(release, has_backup=bool(backup))
         if self._move and is_up:
             self._move.begin()
-        is_migrated = self._try(release)
+        needs_no_rehearsal = self._rehearse_upgrade(release) if stops_all else self._try(release)
         if has_alert_urls:
             self._check_alerts(release)
         dns.install(release)
-        self._start(release, backup)
+        self._start(release, backup, is_upgrade=stops_all)
         if not self._current:
             data = self._choose_first_data(release, backup, data, had_data=had_data, replaces_secrets=replaces_secrets)
         if data is not None:
@@ -77,7 +79,7 @@ class Rollout:
                 data.copy_to(cluster, cluster.wait_for_primary(), release, self._directory, self._console)
         if has_database_cache and not is_up:
             cluster.wait_for_primary().manage("createcachetable", release=release.id)
-        self._rehearse_and_switch(release, running, is_migrated=is_migrated, keeps_serving=keeps_serving)
+        self._rehearse_and_switch(release, running, rehearses=not needs_no_rehearsal, keeps_serving=keeps_serving)
         if release.shares_uploads:  # also after an interrupted move or restore
             UploadMove(cluster, self._console, release).finish()
         self._check_first_data(release, data)
@@ -103,12 +105,12 @@ class Rollout:
         return UploadMove(self._cluster, self._console, release) if is_needed else None
 
     def _rehearse_and_switch(
-        self, release: Release, running: list[Machine], *, is_migrated: bool, keeps_serving: bool
+        self, release: Release, running: list[Machine], *, rehearses: bool, keeps_serving: bool
     ) -> None:
         cluster = self._cluster
         switch = Switch(cluster, self._console, release, self._history.plan(release.id))
         migrations = None
-        if self._current and switch.is_needed and not is_migrated:
+        if self._current and switch.is_needed and rehearses:
             primary = cluster.wait_for_primary()
             migrations = rehearse(cluster, self._console, primary, release, keeps_serving=keeps_serving)
         try:
@@ -133,20 +135,53 @@ class Rollout:
                 )
             self._console.insist(problem, "Deploy nevertheless")
 
-    def _start(self, release: Release, backup: str) -> None:
-        """Without a primary, the trial could not compare the release with the tables."""
+    def _rehearse_upgrade(self, release: Release) -> bool:
+        """Return False if the rehearsal has to wait until the new nodes run."""
+        primary = self._cluster.primary
+        if primary is None or not self._current:
+            return False
+        upgrading.rehearse(self._cluster, self._console, primary, release)
+        self._check_not_older(release, primary.facts.current, may_be_broken=True)
+        return True
+
+    def _stop_all_and_try(self, release: Release) -> None:
+        """The trial loads this version with the machines' settings, so it has to wait for the end of the old nodes."""
         cluster = self._cluster
+        console = self._console
+        console.note(f"Warning: {upgrading.describe_stop(cluster)}")
+        console.confirm("Stop all nodes")
+        cluster.read_status()
+        running = cluster.running
+        could_serve = cluster.primary is not None and not is_any_pinned(cluster)
+        if cluster.primary is not None:
+            cluster.wait_until_healthy(running)
+        cluster.store_intent(self._history.plan(release.id, generation=cluster.next_generation()))
+        upgrading.stop_all(cluster, console)
+        try:
+            self._try(release)
+        except DeployError as error:
+            if not could_serve:
+                raise
+            upgrading.resume(cluster, console, running)
+            cluster.store_intent(self._history.last)
+            raise DeployError(f"{error} The nodes run release {self._current} again.") from error
+
+    def _start(self, release: Release, backup: str, *, is_upgrade: bool = False) -> None:
+        """Start the nodes if there is no primary. The trial could then not compare the release with the tables."""
+        cluster = self._cluster
+        if is_upgrade:
+            self._stop_all_and_try(release)
         is_repair = cluster.primary is None or is_any_pinned(cluster)
         had_data = any(machine.facts.has_data for machine in cluster.data_nodes)
         if cluster.primary is None or not self._current:
             cluster.store_intent(self._history.plan(release.id, generation=cluster.next_generation()))
-            start_nodes(cluster, self._console, release, is_new_cluster=not self._current)
+            start_nodes(cluster, self._console, release, is_new_cluster=not self._current, is_upgrade=is_upgrade)
         if backup and self._current:
             if not any(machine.facts.generation for machine in cluster.data_nodes):  # only a witness has survived
                 rebuilding.check_restored(cluster, self._console, release, replaces_secrets=False)
             elif not had_data:
                 rebuilding.note_moments(cluster, self._console)
-        if is_repair and self._current not in ("", release.id):
+        if is_repair and self._current not in ("", release.id) and not cluster.is_too_old(self._current):
             self._check_not_older(release, self._current, may_be_broken=True)
 
     def _switch(self, switch: Switch, migrations: Migrations | None) -> None:

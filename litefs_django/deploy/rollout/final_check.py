@@ -59,7 +59,8 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
     more = (*map(str, cluster.absent.values()), *flaws, *workers, *uploads)
     if problems := cluster.list_problems(*more, without=Rule.OVERLOADED):
         console.note(f"Not healthy:\n{problems}")
-        has_previous = any(each.facts.previous for each in cluster.machines)
+        previous = {each.facts.previous for each in cluster.machines}
+        has_previous = any(id and not cluster.is_too_old(id) for id in previous)
         way_back = " To go back, use `litefs_deploy rollback`." if has_previous else ""
         raise DeployError(
             f"Release {release.id} is deployed nevertheless. `litefs_deploy logs` shows errors, and "

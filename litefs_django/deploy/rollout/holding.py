@@ -17,9 +17,9 @@ _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate 
 
 
 def can_serve_reads(machine: Machine) -> bool:
-    """Return True if a server runs, and can start a reader. 5aab46b has no readers."""
+    """Return True if a server runs, and can start a reader."""
     facts = machine.facts
-    return facts.serving == facts.current and machine.is_up_to_date and bool(facts.started_format)
+    return facts.serving == facts.current and not facts.is_too_old
 
 
 def primary_and_replicas(cluster: Cluster, machines: Sequence[Machine]) -> tuple[list[Machine], list[Machine]]:

@@ -42,27 +42,11 @@ def rehearse(
             found = primary.task(release.id, "rehearse", **page_arguments(release))
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
-        health.refuse_new_flaws(cluster, release, found["flaws"])
+    report(cluster, console, release, found)
     if not found["names"]:
         return None
-    is_measured = found.get("is_measured", True)  # 001e453a and older try each migration
-    result = f"{found['seconds']:.1f} s on the copy" if is_measured else "not tried"
-    console.note(f"Migrations: {', '.join(found['names'])} ({result})")
-    for sentence in found.get("untried", ()):
-        console.note(f"Warning: {sentence}")
-    # 482b8005 and older do not look for these columns.
-    if lost := found.get("lost_columns"):
-        verb = "would" if is_measured else "may"
-        problem = (
-            f"These migrations {verb} erase columns that this release lacks, with their data: {', '.join(lost)}. The "
-            f"database has migrations that this release lacks, as after a rollback: {', '.join(found['unknown'])}. "
-            "They would still count as applied. Add their files and fields to this release, run makemigrations "
-            "--merge, and deploy again."
-        )
-        console.insist(problem, "Erase the columns")
-    require_space(cluster, found["space"], "The migrations need")
     holds = needs_hold(found, keeps_serving=keeps_serving)
-    if not is_measured:
+    if not found["is_measured"]:
         warnings = ["the migrations may fail on the real database, and writes will wait for an unknown time."]
     elif holds:
         warnings = _announce_hold(cluster, console, found["pause"])
@@ -75,6 +59,27 @@ def rehearse(
     if warnings:
         console.confirm("Continue")
     return Migrations(found["names"], found["aliases"], holds)
+
+
+def report(cluster: Cluster, console: Console, release: Release, found: dict[str, Any]) -> None:
+    """Print the result of a rehearsal. Raise DeployError if the release has new flaws, or its migrations cannot run."""
+    health.refuse_new_flaws(cluster, release, found["flaws"])
+    if found["names"]:
+        result = f"{found['seconds']:.1f} s on the copy" if found["is_measured"] else "not tried"
+        console.note(f"Migrations: {', '.join(found['names'])} ({result})")
+    for sentence in found.get("untried", ()):
+        console.note(f"Warning: {sentence}")
+    if lost := found.get("lost_columns"):
+        verb = "would" if found["is_measured"] else "may"
+        problem = (
+            f"These migrations {verb} erase columns that this release lacks, with their data: {', '.join(lost)}. The "
+            f"database has migrations that this release lacks, as after a rollback: {', '.join(found['unknown'])}. "
+            "They would still count as applied. Add their files and fields to this release, run makemigrations "
+            "--merge, and deploy again."
+        )
+        console.insist(problem, "Erase the columns")
+    if found["names"]:
+        require_space(cluster, found["space"], "The migrations need")
 
 
 def needs_hold(found: dict[str, Any], *, keeps_serving: bool) -> bool:

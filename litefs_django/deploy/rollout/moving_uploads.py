@@ -26,7 +26,8 @@ def hidden_directories(deployed: Release, release: Release) -> list[str]:
 
 
 def too_old_for_sharing(cluster: Cluster) -> list[Machine]:
-    return [each for each in cluster.running if not each.is_witness and each.facts.started_format < _SHARING_FORMAT]
+    nodes = [machine for machine in cluster.running if not machine.is_witness]
+    return [each for each in nodes if each.facts.is_older(each.facts.started or each.facts.current, _SHARING_FORMAT)]
 
 
 def check_sharing(cluster: Cluster, console: Console, deployed: Release, release: Release, question: str) -> None:

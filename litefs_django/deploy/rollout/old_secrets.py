@@ -5,12 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django.deploy import layout
-from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import read_variables
+from litefs_django.deploy.machines.deployed_secrets import read_keys, read_variables
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.rollout.installing import find_stored
 
@@ -18,16 +16,6 @@ IN_THE_DATA = (
     "Passwords, sessions, tokens and permissions in the data return to that moment, too. Change or revoke again those "
     "that were changed or revoked since."
 )
-
-_SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for the rollback
-# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
-_ACCEPTED_KEYS = f"""
-import hashlib, json
-from django.conf import settings
-from django.utils.encoding import force_bytes
-keys = [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
-print({layout.RESULT!r}, json.dumps([hashlib.sha256(force_bytes(key)).hexdigest() for key in keys]))
-"""
 
 
 @dataclass(frozen=True)
@@ -83,10 +71,9 @@ class OldSecrets:
 
 
 def _accepted_keys(cluster: Cluster, release: str) -> list[str]:
-    """Return digests of SECRET_KEY and of its fallbacks; none if the release's settings do not load."""
-    command = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-c", _ACCEPTED_KEYS)
+    """Return SECRET_KEY and its fallbacks; none if the release's settings do not load."""
     try:
-        return list(read_result(find_stored(cluster, release).ask("run", release, *command)))
+        return read_keys(find_stored(cluster, release), release)
     except Unreachable:
         raise
     except DeployError:

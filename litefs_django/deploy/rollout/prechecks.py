@@ -110,7 +110,7 @@ class Clearance:
                 continue
             problem = f'LITEFS_DEPLOY["MACHINES"]: {machine.name!r} is also the name of a file in each release.'
             if machine.facts.current:
-                # 482b8005 and older could deploy some of these names.
+                # Format 6 and older could deploy some of these names.
                 self._lasting.append(f"{problem} Add a machine with another name, and remove this one.")
             else:
                 self.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
@@ -217,9 +217,8 @@ class Clearance:
     def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
         stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
         self.warnings += [str(each) for each in findings if each not in stopping]
-        newest = self._cluster.newest
-        # The upgrade from 5aab46b must go through: until then, a deploy with that version deletes the site's files.
-        if newest is not None and not newest.facts.keeps_files:
+        # The upgrade from format 3 must go through: until then, a deploy with that version deletes the site's files.
+        if any(each.facts.generation and not each.facts.keeps_files for each in self._cluster.machines):
             self._lasting += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
         elif stopping:
             silenced = [*self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]

@@ -91,8 +91,6 @@ def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, ha
 
 def record_key(cluster: Cluster, console: Console, release: Release) -> None:
     """Let a later rebuild recognise the key. A storage that fails must not stop the command."""
-    if not release.packed_at:  # 5fa90df5 and older lack the task
-        return
     try:
         cluster.wait_for_primary().task(release.id, "record_key")
     except DeployError as error:

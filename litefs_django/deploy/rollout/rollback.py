@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.system.json_records import from_json
-from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
@@ -33,35 +32,26 @@ _EDITS_ARE_SKIPPED = "A deploy skips an applied migration even if you edit it, s
 
 @dataclass(frozen=True, kw_only=True)
 class _WayBack:
-    """The migrations that the release `source` has to unapply.
-
-    `own_code` is None for 482b8005 and older, whose task `unapply` takes no `directory`.
-    `kept` are the migrations that stay applied. 001e453a and older do not report them.
-    `keeps_ids` is False for 5fa90df5 and older, where a dropped table starts again with the id 1.
-    """
+    """The migrations that the release `source` has to unapply. `kept` are those that stay applied."""
 
     source: str = ""
     names: Sequence[str] = ()
     obstacles: Sequence[str] = ()
     endangered: Sequence[str] = ()
     warnings: Sequence[str] = ()
-    own_code: Sequence[str] | None = None
-    kept: Sequence[str] | None = None
-    keeps_ids: bool = False
+    own_code: Sequence[str] = ()
+    kept: Sequence[str] = ()
 
     def describe_kept(self) -> str:
-        return f"Migrations that stay applied: {', '.join(self.kept or ())}. {_EDITS_ARE_SKIPPED}"
+        return f"Migrations that stay applied: {', '.join(self.kept)}. {_EDITS_ARE_SKIPPED}"
 
     def as_call(self, known: Sequence[str], directory: str) -> Call:
         """Return the call that copies the databases into `directory`, and unapplies the migrations."""
-        arguments: dict[str, object] = {"known": known}
-        if self.own_code is not None:
-            arguments["directory"] = directory
-        return Call.of_task(self.source, "unapply", arguments)
+        return Call.of_task(self.source, "unapply", {"known": known, "directory": directory})
 
     def needing_consent(self, new: Sequence[str]) -> list[str]:
         """Return the migrations that a failed deploy, which has applied the `new` ones, must leave."""
-        return [name for name in self.names if self.own_code is None or name in self.own_code or name not in new]
+        return [name for name in self.names if name in self.own_code or name not in new]
 
 
 def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_secrets: bool) -> None:
@@ -107,7 +97,16 @@ def choose_links(cluster: Cluster, history: History) -> tuple[str, str]:
             target = history.good
     if not target:
         raise DeployError("There is no release to roll back to: the machines keep only the one before the last deploy.")
+    if cluster.is_too_old(target):
+        raise DeployError(_describe_too_old(target))
     return target, previous
+
+
+def _describe_too_old(release: str) -> str:
+    return (
+        f"A rollback to release {release} is not possible, because its litefs_django is too old. Deploy a correction, "
+        "or that release's code with this version of litefs_django."
+    )
 
 
 def _is_any_behind(cluster: Cluster, release: str) -> bool:
@@ -127,6 +126,8 @@ def roll_back_failure(
     assert failed is not None
     if failed.last_good in ("", failed.target):
         return error
+    if cluster.is_too_old(failed.last_good):
+        return DeployError(f"{error}\n{_describe_too_old(failed.last_good)} {_EDITS_ARE_SKIPPED}")
     console.note(f"Release {failed.target} failed to serve requests. Rolling back to {failed.last_good}.")
     try:
         cluster.each(Machine.read_facts, may_die=True)
@@ -172,7 +173,7 @@ def _go_back(
     intent = history.plan(release.id, previous, action="--rollback", changes_data=changes_data)
     intent = _with_copy(intent, history.last, way, primary)
     if way.names:
-        _ask(console, history, way, intent, new)
+        _ask(console, way, intent, new)
     if way.kept:
         console.note(way.describe_kept())
 
@@ -211,10 +212,6 @@ def compare(
     """Return the way back, the target's migrations, and True if a release that has not served may still migrate."""
     known = task(target, "known_migrations")
     way = _find_way_back(task, sources, known, target)
-    if way.kept is None and not way.names and primary.facts.serving in sources:
-        # 001e453a and older do not report `kept`. But a release that serves has applied all of its migrations.
-        applied = set(task(primary.facts.serving, "known_migrations"))
-        way = replace(way, kept=sorted(applied - set(known)))
     starting = set(sources).intersection(currents) - {primary.facts.serving}
     may_migrate = any(set(task(id, "known_migrations")) - set(known) for id in starting)
     return way, known, may_migrate
@@ -235,7 +232,7 @@ def _find_way_back(task: Callable[..., Any], sources: Sequence[str], known: Sequ
         )
     if obstacles:
         raise DeployError(f"A rollback to release {target} is not possible: {'; '.join(dict.fromkeys(obstacles))}.")
-    kept = {name for way in ways for name in way.kept or ()} - set(longest.names)
+    kept = {name for way in ways for name in way.kept} - set(longest.names)
     return replace(longest, kept=sorted(kept)) if kept else longest
 
 
@@ -245,20 +242,13 @@ def _with_copy(intent: Intent, last: Intent, way: _WayBack, primary: Machine) ->
         intent = replace(intent, copy=last.copy, copied_on=last.copied_on)
     if not way.names:
         return intent
-    # 482b8005 and older choose the name themselves, so only its parent is known.
-    name = "" if way.own_code is None else f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    name = f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
     copy = intent.copy or str(layout.STATE / "before_rollback" / name)
     return replace(intent, copy=copy, copied_on=list(dict.fromkeys([*intent.copied_on, primary.name])))
 
 
-def _ask(console: Console, history: History, way: _WayBack, intent: Intent, new: Sequence[str] | None) -> None:
+def _ask(console: Console, way: _WayBack, intent: Intent, new: Sequence[str] | None) -> None:
     """Raise DeployError unless the migrations may be unapplied."""
-    if history.has_unsettled_data and way.own_code is None:
-        problem = (
-            f"Release {way.source} has not recorded which operations of {way.names[0]} it has unapplied. Some may be "
-            "unapplied twice."
-        )
-        console.insist(problem, "Continue nevertheless")
     kept = [] if new is None else way.needing_consent(new)
     if kept:
         raise DeployError(
@@ -269,8 +259,6 @@ def _ask(console: Console, history: History, way: _WayBack, intent: Intent, new:
         f"Migrations to unapply: {', '.join(way.names)}. Data in the tables and columns that they added will remain "
         f"only in a copy of the databases, in {intent.place_of_copy}."
     )
-    if not way.keeps_ids:  # 5fa90df5 and older
-        console.note(f"Warning: release {way.source} has an earlier version of litefs_django. {MAY_BE_REUSED}")
     for warning in way.warnings:
         console.note(f"Warning: {warning}")
     if new is None:

@@ -21,8 +21,10 @@ _START_TIMEOUT = 30.0
 _USUAL_ELECTION = 15.0
 
 
-def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_cluster: bool) -> None:
-    """A node starts with the release that it has. If it cannot, it takes this one, and its server waits."""
+def start_nodes(
+    cluster: Cluster, console: Console, release: Release, *, is_new_cluster: bool, is_upgrade: bool = False
+) -> None:
+    """A node starts with the release that it has. If it cannot, or in an upgrade, it takes this one, and is pinned."""
     stopped = _stopped_members(cluster)
     survivors = [each for each in cluster.machines if each.facts.generation] if cluster.is_recovering else []
     has_lost_members = bool(survivors) and (not cluster.status or not set(cluster.members) <= set(release.nodes))
@@ -31,6 +33,8 @@ def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_
         if not machine.facts.generation:  # its server waits for the switch
             machine.change("switch", release.id, "", "")
             machine.change("restart")
+        elif is_upgrade:
+            machine.change("start_instead", release.id)
         elif machine in survivors or not _starts(machine):
             console.note(f"{machine.name} starts with release {release.id}. It holds requests until a deploy succeeds.")
             machine.change("bootstrap" if machine in survivors and has_lost_members else "start_instead", release.id)

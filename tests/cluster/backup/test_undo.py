@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import time
@@ -12,6 +13,7 @@ import pytest
 
 from litefs_django.deploy.commands import undoing
 from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.site import read_result
 from tests.support.backups import add_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node
@@ -26,12 +28,13 @@ def pass_second(node: Node) -> int:
 
 
 def describe(node: Node, second: int) -> str:
-    def run_python(function: str, release: str, python: str, *arguments: str) -> str:
-        with node.popen([sys.executable, *arguments], env=node.variables(), stdout=subprocess.PIPE) as process:
-            return process.communicate()[0]
+    def run_task(release: str, name: str, **arguments: object) -> object:
+        command = [sys.executable, "-m", "django", "litefs_deploy", f"--task={name}"]
+        with node.popen(command, env=node.variables(), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            return read_result(process.communicate(json.dumps(arguments))[0])
 
     intent = Intent(target="a", undo_second=second, databases=[DATABASE])
-    return undoing.describe_undo(Mock(ask=run_python), intent, [])
+    return undoing.describe_undo(Mock(ask_task=run_task), intent, [])
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.released import FOURTH, since, unpack
+from tests.released import LAST, unpack
 from tests.support.machine import ROOT
 from tests.support.markdown import code_after
 from tests.system.deploy.machines import Machines
@@ -63,12 +63,11 @@ def check_firewall(machines: Machines) -> None:
         assert [can_connect("nobody"), can_connect("litefs-site")] == [False, True]
 
 
-@pytest.mark.parametrize("release", since(FOURTH))
-def test_a_release_of_an_earlier_version_is_installed_again(project: Project, machines: Machines, release: str) -> None:
+def test_a_release_of_an_earlier_version_is_installed_again(project: Project, machines: Machines) -> None:
     machines.set_hosts({DOMAIN: [1]})
     machines.preinstall()
     machines.boot(1)
-    project.variables = {"PYTHONPATH": str(unpack(release, machines.directory / "released"))}
+    project.variables = {"PYTHONPATH": str(unpack(LAST, machines.directory / "released"))}
     project.deploy(*FIRST)
     shutil.rmtree(machines.wheels / "built")
     project.variables = {}

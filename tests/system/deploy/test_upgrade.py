@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import FOURTH, THIRD, since, unpack
+from tests.released import FOURTH, LAST, THIRD, since, unpack
 from tests.support.machine import wait_until
-from tests.support.variants import exhaustive, releases_since
+from tests.support.variants import exhaustive
 from tests.system.deploy.machines import COMPUTER, Machines, image_with_packages
 from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
 from tests.system.deploy.saved_site import GO, MODELS, WAITING_OPERATION, page, primary
@@ -19,6 +19,9 @@ STATE = "/var/lib/litefs-site"
 CADDY = "/var/lib/caddy/.local/share/caddy"
 EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'
+_STORAGE = "from django.core.files.storage import default_storage as storage"
+SAVE_UPLOAD = f'{_STORAGE}; import io; storage.save("b.txt", io.BytesIO(b"kept"))'
+READ_UPLOAD = f'{_STORAGE}; print(storage.open("b.txt").read())'
 STORAGE = """
 INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]
 STORAGES = {
@@ -57,14 +60,14 @@ def deploy_without_list_of_files(project: Project, *numbers: int) -> None:
     project.machines.run(1, "test ! -e /srv/litefs-site/current/files.json")
 
 
-@releases_since(FOURTH)
 @pytest.mark.parametrize("debian", [12])
 @pytest.mark.parametrize("numbers", [[1], exhaustive([1, 2, 3])], ids=["one", "three"])
-def test_upgrade_and_rollback(project: Project, machines: Machines, release: str, numbers: list[int]) -> None:
-    deploy_with(release, project, *numbers)
+def test_upgrade_and_rollback(project: Project, machines: Machines, numbers: list[int]) -> None:
+    deploy_with(LAST, project, *numbers)
     project.variables = {}
     with visitors(machines, *numbers) as visits:
         project.next_release()
+        assert "Migrations: none." in project.deploy("--dry-run")
         project.deploy()
         assert {page(machines, number)["release"] for number in numbers} == {2}
         as_site(machines, 1, "ls __pycache__/manage.*.pyc")  # compiled and synced, although nothing imports it
@@ -72,8 +75,43 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, release: str
         project.deploy("rollback")
         assert {page(machines, number)["release"] for number in numbers} == {1}
     assert visits.failures == []
+    assert project.deploy("secret-key").splitlines()[-1] == as_site(machines, 1, "printf $SECRET_KEY")
     machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")  # the repair outlasts the rollback
     wait_until(lambda: request(machines, 1)[0] == 200, "it serves")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("release", since(THIRD)[:-1])
+def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines, release: str) -> None:
+    numbers = (1, 2, 3)
+    deploy_with(release, project, *numbers)
+    project.variables = {}
+    old = current(machines)
+    as_site(machines, primary(machines), f"python manage.py shell --command '{SAVE_UPLOAD}'")
+    as_site(machines, 2, "printf mine > note.txt")
+    project.append(MODELS, "    stars = models.IntegerField(default=3)")
+    project.manage("makemigrations", "--name=stars")
+    project.next_release()
+    plan = project.deploy("--dry-run")
+    assert "Migrations: guestbook.0002_stars." in plan
+    assert "the deploy stops all nodes" in plan
+    assert "A deploy upgrades it." in project.deploy("status")
+    assert "too old for this command" in project.deploy("restart", "web1", code=1)
+
+    with visitors(machines, *numbers):
+        assert "0002_stars" in project.deploy(answers="n\n", code=1)
+        assert page(machines, 1)["release"] == 1
+        with project.interrupted():
+            machines.wait_for(1, "sleep 0.3; ! systemctl is-active litefs-site")
+        for number in numbers:
+            machines.wait_for(number, "flock -n /run/litefs-deploy/lock true")
+        output = project.deploy("--noinput")
+        assert output.endswith("Healthy.\n")
+    assert [page(machines, number)["release"] for number in numbers] == [2] * 3
+    assert as_site(machines, 3, f"python manage.py shell --verbosity 0 --command '{READ_UPLOAD}'") == "b'kept'\n"
+    assert f"web2: 1 file in /srv/litefs-site/releases/{old}/site " in output
+    assert machines.run(2, f"cat /srv/litefs-site/releases/{old}/site/note.txt") == "mine"
+    assert "its litefs_django is too old" in project.deploy("rollback", code=1)
 
 
 @pytest.mark.exhaustive
@@ -81,7 +119,6 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, release: str
 @pytest.mark.parametrize("numbers", [[1], [1, 2, 3]], ids=["one", "three"])
 def test_files_are_rescued(project: Project, machines: Machines, numbers: list[int]) -> None:
     middle = numbers[len(numbers) // 2]
-    last = numbers[-1]
     deploy_without_list_of_files(project, *numbers)
     older = current(machines)
     as_site(machines, 1, "printf earlier > note.txt")
@@ -97,9 +134,9 @@ def test_files_are_rescued(project: Project, machines: Machines, numbers: list[i
     for number in numbers:
         as_site(machines, number, "mkdir invoices; printf $NODE > invoices/1.pdf; touch -d 2001-01-01 invoices/1.pdf")
 
-    with visitors(machines, *numbers) as visits:
+    with visitors(machines, *numbers):
         project.next_release()
-        output = project.deploy()
+        output = project.deploy("--noinput")
         for number in numbers:
             assert f"web{number}: 1 file in /srv/litefs-site/releases/{old}/site/invoices " in output
             assert json.loads(request(machines, number)[1])["release"] == 3
@@ -116,20 +153,9 @@ def test_files_are_rescued(project: Project, machines: Machines, numbers: list[i
         new = current(machines)
         for path in (f"{old}/requirements.txt", f"{new}/requirements.txt", f"{old}/venv/pyvenv.cfg"):
             assert "Permission denied" in machines.ssh(1, f"sudo -u nobody cat /srv/litefs-site/releases/{path}").stdout
-        as_site(machines, last, "printf later > note.txt")
-        output = project.deploy("rollback")
-        if last == 1:  # all rescued files are on this machine
-            assert f"web1: 3 files in {STATE}/rescued " in output
-            assert f"'{new}/site/note.txt'" in output
-        else:
-            assert f"web3: 1 file in {STATE}/rescued/{new}/site " in output
-    assert visits.failures == []
-    for number in numbers:
-        assert json.loads(request(machines, number)[1])["release"] == 2
-        assert as_site(machines, number, "cat invoices/1.pdf") == f"web{number}"
-        assert machines.run(number, "ls -A /srv/litefs-site/releases").split() == [old]
     assert machines.run(1, f"cat {STATE}/rescued/{older}/site/note.txt") == "earlier"
-    assert machines.run(last, f"cat {STATE}/rescued/{new}/site/note.txt") == "later"
+    for number in numbers:
+        assert machines.run(number, f"cat /srv/litefs-site/releases/{old}/site/invoices/1.pdf") == f"web{number}"
     assert (project.path / "litefs_settings.py").read_text() == settings
 
 
@@ -139,14 +165,13 @@ def test_deploy_repairs_a_caddy_that_systemd_has_given_up(project: Project, mach
     machines.run(1, f"{EMPTY_CERTIFICATES}; truncate -s 0 {CADDY}/acme/*/users/*/*; ! systemctl restart caddy")
     machines.wait_for(1, "systemctl start caddy; systemctl is-failed caddy")
     project.variables = {}
-    assert project.deploy().endswith("Healthy.\n")
+    assert project.deploy("--noinput").endswith("Healthy.\n")
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", since(FOURTH))
-def test_two_versions_take_turns(project: Project, machines: Machines, release: str) -> None:
-    """This version finishes an interrupted rollback, also if the machines' version stores no intent."""
-    deploy_with(release, project, 1, 2, 3)
+def test_two_versions_take_turns(project: Project, machines: Machines) -> None:
+    """This version finishes an interrupted rollback on machines of the last one."""
+    deploy_with(LAST, project, 1, 2, 3)
     old = project.variables
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")
@@ -184,7 +209,7 @@ def test_files_return_to_the_site(project: Project, machines: Machines) -> None:
     project.variables = {}
     old = current(machines)
     as_site(machines, 1, "mkdir data media; printf 1 > data/1; printf a > media/a.txt; ln -s /etc/hostname media/b.txt")
-    project.deploy()
+    project.deploy("--noinput")
     project.next_release()
     assert f"web1: 3 files in {STATE}/rescued/{old}/site " in project.deploy()
     as_site(machines, 1, "mkdir data; printf 2 > data/2")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from litefs_django.deploy.commands import dry_run
+from litefs_django.deploy import layout
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 MIGRATION = """
@@ -18,9 +18,10 @@ def test_the_release_is_compared_with_the_applied_migrations(checkout: Checkout)
     checkout.deploy(*FIRST)
     checkout.pretend_deployed()
     migrate = "from django.core.management import call_command\ncall_command('migrate', verbosity=0)"
-    state = checkout.printed_on_machine(f"{migrate}\nexec({dry_run._STATE!r}, {{}})")
+    read = "import json\nfrom litefs_django.deploy.on_machine import tasks\nprint(json.dumps(tasks.read_state()))"
+    state = layout.RESULT + checkout.printed_on_machine(f"{migrate}\n{read}")
     status = {"nodes": [{"name": "web1", "role": "primary", "answers": True}], "lease": {"voters": {"web1": True}}}
-    answers = f"case $script in *MigrationRecorder*) cat state ;; *'status a'?) echo '{json.dumps(status)}' ;; esac"
+    answers = f"case $script in *--task=read_state*) cat state ;; *'status a'?) echo '{json.dumps(status)}' ;; esac"
     checkout.add({"../machine/ssh": answers, "../machine/state": state, "../machine/facts": "service=active"})
     checkout.add({"shop/migrations/__init__.py": "", "shop/migrations/0001_item.py": MIGRATION})
     assert "Migrations: shop.0001_item.\n  Writes: continue, unless" in checkout.deploy("--dry-run").stdout

@@ -17,6 +17,7 @@ from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import machine as module
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing import own_package
 from tests.support.machine import wait_until
 from tests.support.requirements import require_program
 from tests.unit.deploy.disk import write
@@ -132,13 +133,13 @@ def test_a_change_of_the_data_outlives_its_connection(machine: Machine, site: Pa
     assert (site / "published/litefs/generation").read_text() == "2\n"
 
 
-def test_a_failed_change_keeps_the_pin_and_the_hold(machine: Machine, site: Path, lock: ExitStack) -> None:
+def test_a_failed_change_keeps_the_pin(machine: Machine, site: Path, lock: ExitStack) -> None:
     write(site.parent, {"DEPLOY/hold-requests": "", "DEPLOY/hold-reader": ""})
     with pytest.raises(DeployError, match="reason"):
         machine.change("change_data", "old", "", "3", "fail", "reason")
     lock.close()
     machine.lock("next", "someone", lock)
-    assert [path.name for path in site.parent.glob("DEPLOY/hold-*")] == ["hold-requests"]
+    assert [path.name for path in site.parent.glob("DEPLOY/hold-*")] == []
     assert (site / "published/litefs/generation").read_text() == "2\n"
     assert (facts(machine).current, machine.facts.generation, machine.facts.is_pinned) == ("new", 1, True)
 
@@ -213,17 +214,28 @@ def test_a_call_reads_its_script_in_large_parts(machine: Machine) -> None:
     assert int(counts.split()[1]) < 2000
 
 
+def test_the_release_checks_its_own_workers(machine: Machine, site: Path) -> None:
+    require_program("/usr/bin/python3")
+    release = write(site / "releases/new", {"release.json": '{"workers": []}'})
+    (release / own_package.WHEEL_NAME).write_bytes(own_package.make_wheel())
+    write(site.parent, {"machine.sh": (site.parent / "machine.sh").read_text() + f"PATH={site.parent}/bin:$PATH"})
+    write(site.parent, {"bin/journalctl": "#!/bin/sh"})
+    (site.parent / "bin/journalctl").chmod(0o755)
+    assert machine.ask("check_workers", "new") == "[]"
+
+
 def test_the_facts_after_a_change(machine: Machine, site: Path) -> None:
     for id in ("new", "old", "broken", "half"):
         write(site / "releases" / id, {"installed": "", "format": "9", "fingerprint": id, "venv/bin/python": ""})
         (site / "releases" / id / "venv/bin/python").chmod(0o644 if id == "broken" else 0o755)
     (site / "releases/half/installed").unlink()
+    (site / "releases/new/format").unlink()
     (site.parent / "RUN").mkdir()
     (site.parent / "RUN/started").symlink_to(site / "releases/old")
     machine.change_and_read_facts("switch", "broken", "new", "2")
     found = machine.facts
     assert (found.stored, found.releases) == (["broken", "new", "old"], ["new", "old"])
     assert (found.current, found.previous, found.generation) == ("broken", "new", 2)
-    assert (found.format, found.started_format, found.fingerprint) == (0, 9, "old")
+    assert (found.formats, found.started, found.fingerprint) == ({"broken": 9, "new": 0, "old": 9}, "old", "old")
     with pytest.raises(DeployError):
         machine.change_and_read_facts("eval", "false; true")

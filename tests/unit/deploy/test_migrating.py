@@ -15,12 +15,12 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.rollout import migrating, rollback
 
 FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": {}, "are_additions": False}
-FIGURES = {"seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
+FIGURES = {"is_measured": True, "seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
 
 
 def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: bool = False, **found: Any) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
-    facts = Facts(current="a", server=["serving", "a", "1"], started_format=6 if has_reader else 0)
+    facts = Facts(current="a", server=["serving" if has_reader else "failed", "a", "1"])
     machine, console = Mock(is_witness=False, facts=facts), Mock()
     machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist
@@ -63,7 +63,7 @@ def test_a_lost_column_stops_the_deploy() -> None:
 def test_the_release_that_unapplies_must_have_the_later_migrations() -> None:
     plans = {
         "good": {"names": ["a.0002"], "endangered": ["a.0003"]},
-        "failed": {"names": ["a.0003", "a.0002"]},  # an earlier litefs_django reports no more
+        "failed": {"names": ["a.0003", "a.0002"]},
     }
     primary = Mock(task=lambda id, *arguments, **options: plans[id])
     assert rollback._find_way_back(primary.task, ["failed", "good"], [], "old").source == "failed"

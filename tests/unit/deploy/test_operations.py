@@ -177,7 +177,7 @@ def deployed(monkeypatch: pytest.MonkeyPatch, changes: list[str]) -> MakeCluster
     def make(count: int = 3, *, voters: int = 3, primary: str = "web1") -> Cluster:
         addresses = {f"web{number}": f"10.0.0.{number}" for number in range(1, count + 1)}
         cluster = Cluster(DeploySettings(domains=["site.test"], machines=addresses, balancer=True), Mock())
-        common = Facts(domains=["site.test"], secret_key="k", litefs_secret="s", current="a", generation=1, format=99)
+        common = Facts(domains=["site.test"], secret_key="k", litefs_secret="s", current="a", generation=1)
         for machine in cluster.machines:
             machine.address = machine.destination
             machine.facts = replace(common, node=machine.name, service="active")

@@ -28,10 +28,3 @@ def test_variables_of_an_earlier_release(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("REMOVED", "1")
     monkeypatch.setenv("KEPT", "1")
     assert without_site_variables().keys() & {"REMOVED", "KEPT"} == {"KEPT"}
-
-
-def test_import_paths_of_another_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The script `run` of 5aab46b keeps the PYTHONPATH that it inherits."""
-    monkeypatch.setattr(layout, "STARTED", tmp_path)
-    monkeypatch.setenv("PYTHONPATH", "/srv/litefs-site/releases/later/site/src")
-    assert "PYTHONPATH" not in without_site_variables()

@@ -1,7 +1,7 @@
 """The program that keeps the files which a site has written on a machine (DESIGN.md).
 
-Each deploy sends it along, because it also handles releases of 5aab46b, which lack it. It uses only the standard
-library of Python 3.9.
+Each deploy sends it along, because no release's copy can take its place (DESIGN.md). It uses only the standard library
+of Python 3.9.
 """
 
 from __future__ import annotations

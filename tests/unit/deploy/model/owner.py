@@ -157,8 +157,9 @@ class Owner:
         deployment._loaded = SimpleNamespace(values={"LITEFS": {}})
         dns = DnsSetup(deployment.cluster, deployment._console, Path())
 
-        def find_pending(applied: list[str]) -> object:
-            names = [name for name in MIGRATIONS[code] if name not in applied]
+        def find_pending(applied: dict[str, list[list[str]]]) -> object:
+            (in_database,) = applied.values()
+            names = [name for name in MIGRATIONS[code] if [name] not in in_database]
             return {"names": names, "are_additions": False, "obstacles": [], "has_later_migrations": False}
 
         return SimpleNamespace(

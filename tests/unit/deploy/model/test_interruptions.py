@@ -9,6 +9,7 @@ import pickle
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -176,31 +177,12 @@ def test_a_rollback_names_the_migrations_that_stay(owner: Owner, monkeypatch: py
     world = prepare(owner, 3, "B")
     task = World.task
 
-    def with_additions(self: World, name: str, migrations: list[str], kind: str, known: list[str]) -> object:
-        return {"kept": ["shop.0002"]} if kind == "plan_way_back" else task(self, name, migrations, kind, known)
+    def with_additions(self: World, name: str, migrations: list[str], kind: str, values: dict[str, Any]) -> object:
+        return {"kept": ["shop.0002"]} if kind == "plan_way_back" else task(self, name, migrations, kind, values)
 
     monkeypatch.setattr(World, "task", with_additions)
     output = owner.run(world, "rollback")[1]
     assert "Migrations that stay applied: shop.0002. A deploy skips an applied migration even if you edit it" in output
-
-
-@pytest.mark.parametrize("command", ["rollback", RESTORE])
-@pytest.mark.parametrize("is_earlier", [True, False])
-def test_a_release_that_reuses_ids_causes_a_warning(
-    owner: Owner, monkeypatch: pytest.MonkeyPatch, command: str, is_earlier: bool
-) -> None:
-    world = prepare(owner, 1, "B")
-    task = World.task
-
-    def keeping_ids(self: World, name: str, migrations: list[str], kind: str, known: list[str]) -> object:
-        result = task(self, name, migrations, kind, known)
-        return result | {"keeps_ids": True} if isinstance(result, dict) else result
-
-    if not is_earlier:
-        monkeypatch.setattr(World, "task", keeping_ids)
-    code, output = owner.run(world, command)
-    assert code == 0
-    assert ("may get the ids and names of lost ones" in output) == is_earlier
 
 
 def test_own_code_is_unapplied_only_by_a_person(owner: Owner) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, create_autospec
 
@@ -14,7 +13,6 @@ from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.errors import Unreachable
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import as_shell, dns_options, read_environment_file
-from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from tests.unit.deploy.model.owner import Owner
@@ -87,17 +85,14 @@ def test_a_failed_comparison_stops_no_automatic_rollback(
 
 
 @pytest.mark.parametrize("command", ["rollback", RESTORE])
-@pytest.mark.parametrize(("packed_at", "expected"), [(0, []), (1, ["A123"])])
 def test_the_backup_gets_the_key_that_has_returned(
-    owner: Owner, world: World, monkeypatch: pytest.MonkeyPatch, command: str, packed_at: int, expected: list[str]
+    owner: Owner, world: World, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     owner.run(world, "B")
-    parse = Release.parse
-    monkeypatch.setattr(Release, "parse", lambda text: replace(parse(text), packed_at=packed_at))
     task = create_autospec(Machine.task, side_effect=Machine.task)
     monkeypatch.setattr(Machine, "task", task)
     assert owner.run(world, f"{command} --replace-secrets")[0] == 0
-    assert [call.args[1] for call in task.call_args_list if "record_key" in call.args] == expected
+    assert [call.args[1] for call in task.call_args_list if "record_key" in call.args] == ["A123"]
 
 
 def test_the_survivor_has_missed_a_new_secret(owner: Owner, world: World, tmp_path: Path) -> None:

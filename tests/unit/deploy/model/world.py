@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.install import binary
-from litefs_django.deploy.commands.undoing import CHECK
-from litefs_django.deploy.layout import HOST_SUFFIX, RESULT
+from litefs_django.deploy.layout import FORMAT, HOST_SUFFIX, OLDEST_FORMAT, RESULT
 from litefs_django.deploy.packing.release import Release
 
 DOMAIN = "site.test"
@@ -25,6 +24,8 @@ MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": 
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
 _UNNOTICED |= {"hold_workers", "install_release", "start_reader", "store_intent"}
+_NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
+_TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
 
 
@@ -125,6 +126,8 @@ class World:
         self.applied: list[str] = []
         self.restored: set[str] = set()  # the databases with data from the backup
         self.environments: dict[str, str] = {}  # the script of each version of the code
+        self.formats: dict[str, int] = {}  # of the versions of the code that have an earlier one
+        self.failing_task = ""
         self.is_backup_half_migrated = False
         self.position = 1
         self.undone: set[str] = set()  # migrations that no deploy has asked for since they were unapplied
@@ -138,6 +141,12 @@ class World:
         self.wrongs: set[str] = set()
 
     # What the machines do by themselves
+
+    def format(self, release: str) -> int:
+        return self.formats.get(code_of(release), FORMAT)
+
+    def is_too_old(self, release: str) -> bool:
+        return self.format(release) < OLDEST_FORMAT
 
     def runs(self, name: str) -> bool:
         return self.disks[name].is_on and bool(self.disks[name].started)
@@ -158,7 +167,8 @@ class World:
         """Return the nodes that this one is connected to, and itself."""
         own = self.disks[name]
         nodes = manifest(own.started)["nodes"] if self.runs(name) else ()
-        return [it for it in nodes if self.runs(it) and self.disks[it].used_secret == own.used_secret]
+        nodes = [it for it in nodes if self.runs(it) and self.disks[it].used_secret == own.used_secret]
+        return [it for it in nodes if self.is_too_old(self.disks[it].started) == self.is_too_old(own.started)]
 
     def candidates(self) -> list[str]:
         found = [it for it in self.names if it in self.members and self.server(it) not in ("", "outdated")]
@@ -183,6 +193,9 @@ class World:
         self.check_servers()
 
     def check_servers(self) -> None:
+        for name, disk in self.disks.items():
+            if self.server(name) and self.is_too_old(disk.started) and self.format(disk.current) == FORMAT:
+                self.wrongs.add("a release runs under a litefs_run that is too old")
         # A machine without a majority may serve, but only its own old copy of the data.
         for name in self.peers(self.primary) if self.primary else ():
             if self.server(name) == "serving":
@@ -270,10 +283,10 @@ class World:
                 return "200" if state == "serving" and self.primary else "503"
             case "failing_ports":
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
-            case "run" if CHECK in words:
-                return RESULT + json.dumps({"error": "", "unproved": [], "migrations": []})
-            case "run" if "-c" in words:
-                return RESULT + json.dumps({"applied": self.applied, "has_backup": True, "time_zone": "Asia/Tokyo"})
+            case "run" if "diffsettings" in words:
+                return "SECRET_KEY = 'k'\n### SECRET_KEY_FALLBACKS = []\nTIME_ZONE = 'Asia/Tokyo'"
+            case "run":
+                return RESULT + json.dumps(["k"])
             case "status":
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
@@ -291,7 +304,8 @@ class World:
             **{"domains": DOMAIN, "hosts": disk.hosts, "retired": disk.retired, "listeners": "", "data": "yes"},
             **{"litefs": f"litefs-{binary.VERSION}/", "stored": releases, "releases": releases, "boot": disk.boot},
             **{"current": disk.current, "previous": disk.previous, "last_served": disk.unswitched},
-            **{"generation": disk.generation, "intent": disk.intent, "format": 7, "started_format": 7},
+            **{"generation": disk.generation, "intent": disk.intent, "started": disk.started},
+            "formats": " ".join(f"{id}:{self.format(id)}" for id in sorted(disk.releases)),
             "certificates": "yes",
             "is_locked": "yes" if disk.is_locked else "",
             "fingerprint": disk.started and manifest(disk.started)["fingerprint"],
@@ -352,7 +366,7 @@ class World:
             case "run":
                 return self.run(name, arguments[0], arguments[1:], data)
             case "start_instead" | "bootstrap":
-                disk.is_held, disk.newest = True, 0
+                disk.newest = 0
                 if arguments[0] != disk.current:
                     self.switch(disk, arguments[0], disk.unswitched, "")
                 if function == "bootstrap":
@@ -360,6 +374,7 @@ class World:
                 self.restart(disk)
             case "restart" | "restart_with_caddy":
                 self.restart(disk)
+                disk.has_timers |= disk.configured == disk.current and not disk.unswitched
             case "restart_machine":
                 self.cut_power(name)
                 self.power_on(name)
@@ -404,20 +419,29 @@ class World:
         if function == "configure" or function.endswith("start_timers"):
             disk.has_timers = disk.configured == disk.current and (disk.has_timers or function != "configure")
 
-    def run(self, name: str, release: str, command: list[str], data: bytes | Path) -> str:
+    def check_run(self, name: str, release: str, task: str, *, uses_mount: bool) -> None:
         if release not in self.disks[name].releases:
             raise Failed(f"{release} is not installed")
+        if task == self.failing_task or (task in _NEW_TASKS and self.format(release) < FORMAT):
+            raise Failed(f"{task} fails")
+        is_beside_old = self.runs(name) and self.is_too_old(self.disks[name].started)
+        if is_beside_old and self.format(release) == FORMAT and uses_mount:
+            self.wrongs.add("a release opens the mount of a litefs_run that is too old")
+
+    def run(self, name: str, release: str, command: list[str], data: bytes | Path) -> str:
+        task = command[-1].removeprefix("--task=")
+        self.check_run(name, release, task, uses_mount=command[0] != "env" and task != "known_migrations")
         migrations = MIGRATIONS[code_of(release)]
-        if command[0] == "env" and command[-1] == "--task=plan_way_back":
+        if command[0] == "env" and task == "plan_way_back":
             return RESULT + json.dumps({"names": migrations if self.is_backup_half_migrated else [], "obstacles": []})
-        if command[0] == "env":  # the backup is from before the migrations
+        if command[0] == "env" and task not in ("database_files", "rehearse_exported"):
+            # The backup is from before the migrations.
             if migrations and "--check" in command:
                 raise Failed
             return f"{RESULT}{json.dumps(not migrations)}"
         if command[-1].startswith("--task="):
             assert isinstance(data, bytes)
-            task = command[-1].removeprefix("--task=")
-            return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data).get('known', [])))}"
+            return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data)))}"
         if "litefs_import" in command:
             self.import_restored(name, command[-2])
         elif "litefs_promote" in command and name in self.candidates():
@@ -427,7 +451,9 @@ class World:
             self.members = self.members | {member} if option == "--add" else self.members - {member}
         return ""
 
-    def task(self, name: str, migrations: list[str], task: str, known: list[str]) -> object:
+    def task(self, name: str, migrations: list[str], task: str, arguments: dict[str, Any]) -> object:
+        known = arguments.get("known", [])
+        moment = arguments.get("moment")
         later = [it for it in migrations if it in self.applied and it not in known]
         pending = [it for it in migrations if it not in self.applied]
         if task == "unapply":
@@ -440,6 +466,7 @@ class World:
         if task in ("copy_all", "restore_copies"):
             self.disks[name].temporary.add(task)
         costs = {
+            "is_measured": True,
             "seconds": 0,
             "space": 0,
             "pause": 1,
@@ -450,12 +477,16 @@ class World:
         }
         return {
             "certificates": ["", ""],
+            "check_undo": {"error": "", "unproved": [], "migrations": []},
             "copy_all": {},
+            "database_files": ["db"],
             "known_migrations": migrations,
             "plan_way_back": {"names": later, "obstacles": [], "own_code": [it for it in later if it == "python"]},
             "rehearse": {"flaws": {}, "names": pending, **costs},
+            "read_state": {"applied": {"default": [[it] for it in self.applied]}, "has_backup": True} | _TIME_ZONE,
+            "rehearse_exported": {"flaws": {}, "names": pending, **costs},
             "rehearse_restored": [],
-            "restore_copies": {"files": ["first", "second"], "lines": [], "can_try": True},
+            "restore_copies": {"files": ["first", "second"], "lines": [], "moment": moment, "can_try": True},
             "sizes": {"default": [1, 1]},
             "trial": {
                 "flaws": {},

@@ -1,0 +1,130 @@
+"""Machines of an earlier format. tests/system/deploy/test_upgrade.py upgrades real ones."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from tests.unit.deploy.model.owner import Owner
+from tests.unit.deploy.model.test_interruptions import advice, copy, interrupted, power_on
+from tests.unit.deploy.model.world import World, code_of
+
+RESTORE = "restore 2020-12-24T17:59"
+
+
+@pytest.fixture
+def owner(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Owner:
+    return Owner(monkeypatch, tmp_path)
+
+
+def deployed_with(format: int, count: int = 3) -> World:
+    world = World(count)
+    world.formats = {"A": format, "Z": format}
+    return world
+
+
+def served(world: World) -> list[str]:
+    return [code_of(disk.current) for name, disk in world.disks.items() if world.server(name) == "serving"]
+
+
+@pytest.mark.parametrize(("count", "code"), [(1, "B"), (2, "N"), (3, "B")])
+def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: str) -> None:
+    start = deployed_with(9, count)
+    end = copy(start)
+    assert owner.run(end, code)[0] == 0
+    assert (served(end), end.wrongs) == ([code] * count, set())
+    for where, world, _ in interrupted(owner, start, code):
+        power_on(world)
+        if served(world) not in (served(start), served(end)) and "dies" not in where:
+            assert advice(owner, world) == "", where
+        assert owner.run(world, code)[0] == 0, where
+        assert (world.outcome(world.names), world.wrongs) == (end.outcome(end.names), set()), where
+
+
+def test_the_nodes_stop_only_with_consent(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = deployed_with(9)
+    plan = owner.run(world, "B --dry-run")[1]
+    assert "Migrations: credit." in plan
+    assert "so the deploy stops all nodes" in plan
+    monkeypatch.setattr(Console, "confirm", Mock(side_effect=DeployError("Canceled.")))
+    code, output = owner.run(world, "B")
+    assert (code, served(world), advice(owner, world)) == (1, ["A"] * 3, None)
+    assert "so the deploy stops all nodes" in output
+
+
+@pytest.mark.parametrize(("task", "has_stopped"), [("rehearse_exported", False), ("trial", True)])
+def test_the_old_release_serves_after_a_failed_trial(owner: Owner, task: str, has_stopped: bool) -> None:
+    world = deployed_with(9)
+    world.failing_task = task
+    assert owner.run(world, "B")[0] == 1
+    assert ("web1 stop" in world.log) == has_stopped
+    assert (served(world), advice(owner, world), world.wrongs) == (["A"] * 3, None, set())
+
+
+def test_a_release_that_fails_after_the_switch_needs_a_correction(owner: Owner) -> None:
+    world = deployed_with(9)
+    code, output = owner.run(world, "F")
+    assert (code, advice(owner, world)) == (1, "")
+    assert "Deploy a correction" in output
+    assert owner.run(world, "C")[0] == 0
+    assert (served(world), world.wrongs) == (["C"] * 3, set())
+
+
+def test_a_machine_that_has_missed_the_upgrade_stops_alone(owner: Owner) -> None:
+    world = deployed_with(9)
+    world.cut_power("web3")
+    owner.run(world, "N")
+    world.power_on("web3")
+    assert owner.run(world, "N")[0] == 0
+    assert [step for step in world.log if step.endswith(" stop")] == ["web3 stop"]
+    assert (served(world), world.wrongs) == (["N"] * 3, set())
+
+
+def test_an_old_litefs_run_counts_also_under_a_later_release(owner: Owner) -> None:
+    world = deployed_with(10)
+    world.formats["Z"] = 9
+    for disk in world.disks.values():
+        disk.started = disk.previous
+    assert "stops all nodes" in owner.run(world, "B")[1]
+    assert (served(world), world.wrongs) == (["B"] * 3, set())
+
+
+@pytest.mark.parametrize(
+    "command", ["rollback", RESTORE, "download", "restart web1", "upgrade-os", "remove web1", "replace web1"]
+)
+def test_subcommands_name_the_deploy(owner: Owner, command: str) -> None:
+    world = deployed_with(9, 4)
+    code, output = owner.run(world, command)
+    assert (code, world.log) == (1, [])
+    assert "too old for this command. Deploy first" in output
+
+
+def test_the_status_works(owner: Owner) -> None:
+    code, output = owner.run(deployed_with(9), "status")
+    assert code == 0
+    assert "A deploy upgrades it." in output
+
+
+def test_no_way_leads_back_to_a_release_that_is_too_old(owner: Owner) -> None:
+    world = deployed_with(9)
+    owner.run(world, "B")
+    code, output = owner.run(world, "rollback")
+    assert code == 1
+    assert "its litefs_django is too old" in output
+    assert "will apply its later migrations" in owner.run(world, RESTORE)[1]
+    assert served(world) == ["B"] * 3
+
+
+@pytest.mark.parametrize("way_back", ["rollback", RESTORE])
+def test_format_10_upgrades_and_returns_while_it_serves(owner: Owner, way_back: str) -> None:
+    world = deployed_with(10)
+    assert "Migrations: credit." in owner.run(world, "B --dry-run")[1]
+    assert "17:59:00 JST" in owner.run(world, f"{RESTORE} --dry-run")[1]
+    for command, expected in (("B", "B"), (way_back, "A")):
+        assert owner.run(world, command)[0] == 0
+        assert "web1 stop" not in world.log
+        assert (served(world), world.wrongs) == ([expected] * 3, set())
