@@ -156,7 +156,7 @@ class Restore:
         except Unreachable:
             raise
         except DeployError as error:
-            problem = f"{error}\nThe later migrations of release {current.id} have failed on the data of that moment."
+            problem = f"{error}\nThe later migrations of release {current.id} failed on a copy of the restored data."
             if will_apply:
                 fix = "Choose a later moment, or first deploy a release whose migrations work on that data."
                 console.insist(f"{problem} The site would not start. Nothing was changed. {fix}", "Restore anyway")

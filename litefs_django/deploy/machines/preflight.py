@@ -150,7 +150,7 @@ def describe_small_memory(machine: Machine) -> str:
     if not 0 < machine.facts.memory < least:
         return ""
     return (
-        f"{machine} has only {machine.facts.memory // 10**6} MB of memory, which a deploy or a busy day would fill. "
+        f"{machine} has only {machine.facts.memory // 10**6} MB of memory, too little for a deploy or a busy site. "
         f"Use a machine with {size} or more."
     )
 

@@ -13,7 +13,7 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.migrating import require_space
 
-AFTER_FAILURE = "If the new release has received uploads, the site lacks them until `move-uploads` succeeds."
+AFTER_FAILURE = "If the new release has received uploads, they are missing until `move-uploads` succeeds."
 _SHARING_FORMAT = 11  # the first one whose litefs_run mounts shared directories
 
 
@@ -35,7 +35,7 @@ def check_sharing(cluster: Cluster, console: Console, deployed: Release, release
     if hidden := hidden_directories(deployed, release):
         console.insist(
             f"Release {release.id} does not use the shared directory {', '.join(hidden)}, so the site would lack the "
-            "files in there. The machines keep them, and `litefs_deploy download DIRECTORY` gets them.",
+            "files in it. The machines keep these files. To get them, run `litefs_deploy download DIRECTORY`.",
             question,
         )
     old = too_old_for_sharing(cluster)
