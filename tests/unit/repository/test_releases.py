@@ -131,10 +131,9 @@ def test_the_package_names_no_commit() -> None:
     package = ROOT / "litefs_django"
     commit = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,12}\b|" + "|".join(RELEASES))
     found = []
-    for path in (*package.rglob("*.py"), *package.rglob("*.md")):
-        if not path.is_relative_to(package / "deploy"):
-            words = set(commit.findall(path.read_text("utf-8"))) - {"ed25519"}
-            found += [f"{path.relative_to(package)}: {word}" for word in words]
+    for path in (*package.rglob("*.py"), *package.rglob("*.md"), *package.rglob("*.sh")):
+        words = set(commit.findall(path.read_text("utf-8"))) - {"ed25519"}
+        found += [f"{path.relative_to(package)}: {word}" for word in words]
     assert found == []
 
 
