@@ -28,7 +28,7 @@ from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 def _place_for_options(directory: Path) -> str:
     """Return the file in which the site sets LITEFS_DEPLOY, for a hint."""
-    return layout.SETTINGS_FILE if (directory / layout.SETTINGS_FILE).exists() else "your settings"
+    return layout.SETTINGS_FILE if os.path.exists(directory / layout.SETTINGS_FILE) else "your settings"
 
 
 def of_node(root: Path) -> Iterator[Finding]:
