@@ -17,7 +17,6 @@ from litefs_django.deploy.packing.environment_file import from_shell
 from litefs_django.deploy.packing.release import Release
 
 _SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for a rollback
-_PYTHON = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-m")
 
 
 def read_variables(machine: Machine, release: str) -> dict[str, str]:
@@ -29,18 +28,22 @@ def read_keys(machine: Machine, release: str) -> list[str]:
     if machine.facts.is_older(release, 11):  # format 10 and older lack the program
         key, fallbacks = read_settings(machine, release, "SECRET_KEY", "SECRET_KEY_FALLBACKS")
         return [str(each) for each in (key, *fallbacks)]
-    return list(read_result(machine.ask("run", release, *_PYTHON, "litefs_django.deploy.on_machine.secret_keys")))
+    return list(read_result(_run_module(machine, release, "litefs_django.deploy.on_machine.secret_keys")))
 
 
 def read_settings(machine: Machine, release: str, *names: str) -> list[Any]:
     """Return settings of a release of any format. Raise DeployError unless their values are literals."""
-    output = machine.ask("run", release, *_PYTHON, "django", "diffsettings", "--all")
+    output = _run_module(machine, release, "django", "diffsettings", "--all")
     # A default value begins with ###.
     texts = dict(re.findall(r"(?m)^(?:### )?(\w+) = (.*)$", output))
     try:
         return [ast.literal_eval(texts[name]) for name in names]
     except (KeyError, SyntaxError, ValueError):
         raise DeployError(f"Cannot read {' and '.join(names)} of release {release}. Deploy first.") from None
+
+
+def _run_module(machine: Machine, release: str, *arguments: str) -> str:
+    return machine.ask("run", release, "timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-m", *arguments)
 
 
 @dataclass(frozen=True)

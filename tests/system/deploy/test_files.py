@@ -109,7 +109,8 @@ def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
     with visitors(machines, *ALL) as visits:
         with project.interrupted("move-uploads"):
             has_copy = "/srv/litefs-site/current/run sh -c 'ls /var/lib/litefs-site/directories/media/private/*'"
-            wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=300)
+            # The command first deploys this version, and then installs the next release.
+            wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=900)
         urls["meanwhile"] = upload(machines, "meanwhile")
         output = project.deploy("move-uploads", "--noinput")
         assert "Moved 3 uploads" in output

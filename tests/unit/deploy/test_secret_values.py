@@ -3,52 +3,64 @@
 from __future__ import annotations
 
 import itertools
+import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import environment_file
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
+from tests.support.machine import ROOT
+
+
+def run_with_settings(directory: Path, settings: str, words: Sequence[str]) -> str:
+    """Run a command as a machine would for a release with these settings."""
+    (directory / "site_settings.py").write_text(settings)
+    variables = {"DJANGO_SETTINGS_MODULE": "site_settings", "PYTHONPATH": f"{ROOT}:{directory}"}
+    command = [sys.executable if word == "python" else word for word in words]
+    ended = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=60)
+    if ended.returncode:
+        raise DeployError(ended.stderr)
+    return ended.stdout
 
 
 @pytest.mark.parametrize(
     ("earlier", "returning"),
     [
-        ("SECRET_KEY='generated'", ["SECRET_KEY"]),
-        ("SECRET_KEY='new', SECRET_KEY_FALLBACKS=['leaked']", ["SECRET_KEY_FALLBACKS"]),
-        ("SECRET_KEY='new'", []),
+        ("SECRET_KEY = 'generated'", ["SECRET_KEY"]),
+        ("SECRET_KEY = 'new'; SECRET_KEY_FALLBACKS = ['leaked']", ["SECRET_KEY_FALLBACKS"]),
+        ("SECRET_KEY = 'new'", []),
         ("1 / 0", ["APP_SECRET"]),
     ],
 )
-def test_a_key_that_is_in_no_variable(earlier: str, returning: list[str]) -> None:
+def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: list[str]) -> None:
     def ask(function: str, release: str, *words: str) -> str:
         if function == "release_file":
             return "export APP_SECRET=new" if release == "b" else ""
-        values = "SECRET_KEY='new'" if release == "b" else earlier
-        code = f"from django.conf import settings; settings.configure({values})\n{words[-1]}"
-        ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-        if ended.returncode:
-            raise DeployError(ended.stderr)
-        return ended.stdout
+        (tmp_path / release).mkdir()
+        return run_with_settings(tmp_path / release, "SECRET_KEY = 'new'" if release == "b" else earlier, words)
 
-    cluster = Mock(machines=[Mock(facts=Facts(stored=["a", "b"]), ask=ask)])
-    assert OldSecrets.find(cluster, "b", "a").returning == returning
+    # Each format has its own way to read the keys.
+    facts = Facts(stored=["a", "b"], formats={"a": layout.OLDEST_FORMAT, "b": layout.FORMAT})
+    assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
 
 
-def test_settings_that_hang_and_a_lost_release_stop_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_that_hang_and_a_lost_release_stop_no_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def ask(function: str, release: str, *words: str) -> str:
         if function == "release_file":
             return "export TOKEN=old"
-        command = [sys.executable if word == "python" else word for word in words[:-1]]
-        ended = subprocess.run([*command, "import signal; signal.pause()"], timeout=10)
-        raise DeployError(f"exit code {ended.returncode}")
+        return run_with_settings(tmp_path, "import signal; signal.pause()", words)
 
-    monkeypatch.setattr("litefs_django.deploy.rollout.old_secrets._SETTINGS_TIMEOUT", 0.01)
+    monkeypatch.setattr("litefs_django.deploy.machines.deployed_secrets._SETTINGS_TIMEOUT", 0.01)
     cluster = Mock(machines=[Mock(facts=Facts(stored=["a"]), ask=ask)])
     assert OldSecrets.find(cluster, "b", "a").returning == ["TOKEN"]
 

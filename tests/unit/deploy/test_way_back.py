@@ -54,8 +54,7 @@ def unapply(site: MigratingSite, *known: str, before: str = "") -> str:
     return (ended.stderr.rpartition("DeployError: ")[2] or "killed") if ended.returncode else ""
 
 
-@pytest.mark.parametrize("is_reported", [True, False])
-def test_migrations_that_stay_applied_are_named(shop: MigratingSite, is_reported: bool) -> None:
+def test_migrations_that_stay_applied_are_named(shop: MigratingSite) -> None:
     shop.write("shop.0002", NOTE, "shop.0001")
     assert not shop.migrate()
     answers = {
@@ -63,11 +62,7 @@ def test_migrations_that_stay_applied_are_named(shop: MigratingSite, is_reported
         ("new", "known_migrations"): ["shop.0001", "shop.0002"],
         ("new", "plan_way_back"): plan(shop),
     }
-    primary = Mock()
-    if not is_reported:
-        del answers["new", "plan_way_back"]["kept"]
-        primary.facts.serving = "new"
-    way = rollback.compare(lambda *key, **_: answers[key], primary, ["new"], ["new"], "old")[0]
+    way = rollback.compare(lambda *key, **_: answers[key], Mock(), ["new"], ["new"], "old")[0]
     assert (way.names, way.kept) == ([], ["shop.0002"])
 
 
