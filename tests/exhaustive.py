@@ -30,7 +30,7 @@ class Tests:
 
 @dataclass(frozen=True)
 class Program:
-    """One run of an environment that has its own test runner."""
+    """One run of an environment that has its own test runner, or chooses its own markers."""
 
     environment: str
     arguments: list[str]
@@ -54,6 +54,24 @@ POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
+
+# CI runs these only on the newest Django, apart from `near_django` in tox.ini.
+ALSO_ON_OLDEST = [
+    "tests/unit/files",
+    "tests/unit/management",
+    "tests/unit/monitoring",
+    "tests/unit/server",
+    "tests/unit/test_huey.py",
+    "tests/unit/deploy/test_migrating.py",
+    "tests/unit/deploy/test_migrations.py",
+    "tests/unit/deploy/test_requirements.py",
+    "tests/unit/deploy/test_review.py",
+    "tests/unit/deploy/test_way_back.py",
+    "tests/mount/backend",
+    "tests/mount/commands/test_migrate.py",
+    "tests/mount/commands/test_own_sql.py",
+    "tests/cluster/forwarding",
+]
 
 PARTS: dict[str, list[Tests | Program]] = {
     "nodes, other programs and the package": [
@@ -113,6 +131,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     ],
     "machines: upgrades with all nodes stopped": [
         on_machines(STOPPED_UPGRADES),
+    ],
+    "the oldest Python and Django": [
+        Program("oldest", ALSO_ON_OLDEST),
     ],
 }
 
