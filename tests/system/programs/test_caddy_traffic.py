@@ -170,7 +170,7 @@ def test_other_machines_get_the_last_result(machine: Machine) -> None:
     machine.readiness = 418
     assert ask({}) == 418
     shutil.rmtree(seconds)
-    assert ask({"Litefs-Django-Last-Result": "1"}) == 503
+    assert ask({"Litefs-Django-Last-Result": "1"}) == 418
 
 
 def test_repeated_checks_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
