@@ -26,7 +26,7 @@ from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 
-def _place_for_options(directory: Path) -> str:
+def place_for_options(directory: Path) -> str:
     """Return the file in which the site sets LITEFS_DEPLOY, for a hint."""
     return layout.SETTINGS_FILE if os.path.exists(directory / layout.SETTINGS_FILE) else "your settings"
 
@@ -41,7 +41,7 @@ def of_node(root: Path) -> Iterator[Finding]:
     if on_disk := {name: location for name, location in locations.items() if not is_shared(location)}:
         yield _as_uploads_on_disk(on_disk, root)
     deploy = deploy_settings(settings.LITEFS_DEPLOY)  # type: ignore[misc]
-    yield from check_uploads(deploy, _place_for_options(root))
+    yield from check_uploads(deploy, place_for_options(root))
 
 
 def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
@@ -54,7 +54,7 @@ def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
 
 
 def _sharing_hint(directory: Path) -> str:
-    return f"Let the nodes share the files. Add to {_place_for_options(directory)}:"
+    return f"Let the nodes share the files. Add to {place_for_options(directory)}:"
 
 
 def _sharing_line(names: Iterable[str]) -> str:

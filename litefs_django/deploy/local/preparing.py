@@ -55,9 +55,8 @@ def _share(store: Store, directory: str) -> None:
 
 
 def _place_for_options() -> str:
-    if os.path.exists(layout.SETTINGS_FILE):
-        return layout.SETTINGS_FILE
-    return "your settings (after LITEFS_DEPLOY = {}, if they lack it)"
+    place = findings.place_for_options(Path.cwd())
+    return place if place == layout.SETTINGS_FILE else f"{place} (after LITEFS_DEPLOY = {{}}, if they lack it)"
 
 
 def _not_uploads(uploads: Path) -> list[str]:
