@@ -83,7 +83,7 @@ class RequestState:
         self.reads: dict[str, Any] = {}
         # For `forwarding.cache_changes`, by cache and key.
         self.cache_changes: dict[tuple[int, str], Any] = {}
-        # Those of finished hooks. The next attempt skips these hooks, so a stop does not undo their changes.
+        # The cache changes of finished hooks. A stop does not undo them, because the next attempt skips these hooks.
         self.cache_changes_of_hooks: list[Any] = []
         self.on_end: Callable[[], None] | None = None
         self.side_effects = SideEffects()

@@ -131,7 +131,7 @@ class _Jobs:
         for name in os.listdir(self._config.data_path / "dbs"):
             if name not in self._jobs and not database_name_problem(name):
                 self._status.add(name)
-                # The other databases wait for the files, and may take all shared threads meanwhile.
+                # Other databases wait for the backup of the files, and can block all shared threads.
                 threads = _own_threads() if name == DIRECTORIES_DATABASE.name else self._threads
                 self._jobs[name] = Job(name, self._shared, *threads, self._leader)
 

@@ -22,7 +22,7 @@ _NOUNS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Intent:
-    """An operation, of which each machine has a copy. All formats since 7 read it. Releases are ids, or ""."""
+    """An operation. Each machine stores a copy, which all formats since 7 read. Releases are ids, or ""."""
 
     action: str = ""  # a key of SUBCOMMANDS; "" for a deploy
     values: Sequence[str] = ()  # of that subcommand

@@ -135,7 +135,7 @@ def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
 
 def _copy_exported() -> None:
     shutil.rmtree(_DIRECTORY, ignore_errors=True)
-    # This empties the WAL of each database that this process has opened.
+    # Closing a database empties its WAL, so the copy is complete.
     connections.close_all()
     shutil.copytree(layout.EXPORTED, _DIRECTORY)
 

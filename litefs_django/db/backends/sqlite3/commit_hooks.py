@@ -33,7 +33,7 @@ def run_once(hook: Callable[[], object]) -> Callable[[], object]:
         # A hook runs again if it has failed, was stopped at a write, or has changed what only this attempt could save.
         if state.is_stopped() or state.has_written or _describe_unsaved(state.request) != unsaved:
             return
-        # It also does if it has changed the view's cache entry: the next attempt takes a lock again, for example.
+        # A hook also runs again if it has changed the view's cache entry, for example to release the view's lock.
         if any(state.cache_changes[key].count != count for key, count in counts.items()):
             return
         for key in state.cache_changes.keys() - counts.keys():
