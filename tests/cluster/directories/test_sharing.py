@@ -275,14 +275,27 @@ def test_what_a_shared_directory_lacks(nodes: Cluster) -> None:
     assert [path.read_text() for path in paths] == ["a", "b"]
 
 
-@pytest.mark.parametrize("megabytes", [slow(60)])
-def test_memory_does_not_grow_with_a_file(nodes: Cluster, megabytes: int) -> None:
-    content = os.urandom(1 << 20)
-    with (nodes.replica.media / "a").open("wb") as file:
-        file.writelines([content] * megabytes)
-    assert seen(nodes, "a") == [content * megabytes] * 3
-    for node in nodes.nodes:
-        (process,) = node.processes("directories")
-        status = Path(f"/proc/{process.pid}/status").read_text()
-        peak = int(status.partition("VmHWM:")[2].split()[0]) * 1024
-        assert peak < 70e6
+def memory(pid: int, field: str) -> int:
+    """Return a figure of /proc/PID/status, in bytes."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition(f"{field}:")[2].split()[0]) * 1024
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_with_a_file(nodes: Cluster) -> None:
+    def share(megabytes: int) -> None:
+        content = os.urandom(megabytes << 20)
+        (nodes.replica.media / str(megabytes)).write_bytes(content)
+        assert seen(nodes, str(megabytes)) == [content] * 3
+
+    pids = [process.pid for node in nodes.nodes for process in node.processes("directories")]
+    assert len(pids) == 3
+    share(3)  # the first file loads modules, and opens connections
+    for pid in pids:
+        Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
+    before = {pid: memory(pid, "VmHWM") for pid in pids}
+    share(24)
+    for pid in pids:
+        assert memory(pid, "VmHWM") - before[pid] < 12e6
+        # The rest of the resident memory is the code of Python and its libraries, which all processes share.
+        assert memory(pid, "RssAnon") < 60e6
