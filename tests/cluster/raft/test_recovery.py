@@ -23,7 +23,9 @@ def test_lost_nodes_and_the_survivor_keep_their_writes(start_cluster: MakeCluste
     create_tags(cluster.primary, "lost")
     cluster.use_members([survivor])
     survivor.start_and_wait("--bootstrap")
-    survivor.succeed("litefs_promote", survivor.name, "--accept-data-loss", "--noinput")
+    # It takes over by itself if it stopped before it learned that another node had become the primary.
+    promoted = survivor.run_command("litefs_promote", survivor.name, "--accept-data-loss", "--noinput")
+    assert promoted.returncode == 0 or f"{survivor.name} is the primary." in promoted.stdout, promoted.stdout
     cluster.wait_primary([survivor])
     create_tags(survivor, "recovered")
 
