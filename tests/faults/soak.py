@@ -1,8 +1,8 @@
 """Random faults on real nodes: `tox run -e soak -- [OPTIONS]`; `--help` lists them.
 
-docs/explanation/soak_test.md describes the rounds and their checks. `soaking/plans.py` draws each round, and
-`soaking/planned_round.py` plays it. At the end the program prints a table, and exits with 1 if there was a finding. The
-same seed repeats the plans, but not their exact timing.
+README.md describes the rounds and their checks. `soaking/plans.py` draws each round, and `soaking/planned_round.py`
+plays it. At the end the program prints a table, and exits with 1 if there was a finding. The same seed repeats the
+plans, but not their exact timing.
 
 No fault may lose an acknowledged write, unless SYNCHRONOUS_MODE is off (`--asynchronous`).
 """

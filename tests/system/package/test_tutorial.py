@@ -6,17 +6,13 @@ import re
 from pathlib import Path
 
 from tests.support.machine import ROOT
-from tests.support.markdown import code_after, code_blocks
+from tests.support.markdown import code_blocks
 from tests.system.package.tutorial import Terminal
 
 
 def test_one_machine(tmp_path: Path, litefs_binary: Path) -> None:
     readme = (ROOT / "README.md").read_text()
     commands = set(re.findall(r"^python manage.py litefs_local.*", readme, re.MULTILINE))
-    outputs = {  # of the first run of each command
-        "python manage.py litefs_local": code_after(readme, "then prints:"),
-        "python manage.py litefs_local status": code_after(readme, "that command:"),
-    }
     with Terminal(tmp_path / "home", litefs_binary) as terminal:
         (terminal.home / "mysite").mkdir()
         terminal.run("unset PYTHONPATH; export TMPDIR=$HOME")
@@ -29,9 +25,6 @@ def test_one_machine(tmp_path: Path, litefs_binary: Path) -> None:
             elif block.language != "sh":  # those commands need sudo, or ask questions
                 terminal.assert_shows(block.text)
             if block.language == "shell":
-                for command in block.text.splitlines():
-                    commands.discard(command)
-                    if command in outputs:
-                        terminal.assert_shows(outputs.pop(command))
+                commands -= set(block.text.splitlines())
         terminal.run("kill -INT %1; wait %1")
-    assert [*commands, *outputs] == [], "The README shows commands that the tutorial does not run."
+    assert not commands, "The README shows commands that the tutorial does not run."

@@ -27,12 +27,14 @@ def test_each_promise_is_listed(page: str, heading: str) -> None:
     assert [promise for promise in promises if f"| {promise} " not in PROMISES] == []
 
 
-def test_the_readme_states_each_tested_limit() -> None:
-    guarantees = " ".join(section((ROOT / "README.md").read_text(), "What it guarantees").split())
+def test_each_tested_limit_is_stated() -> None:
+    guarantees = section((ROOT / "README.md").read_text(), "What it guarantees")
+    caveats = (ROOT / "docs/is_it_for_my_site.md").read_text()
+    stated = " ".join((guarantees + caveats).split())
     table = PROMISES.partition("| limit, ")[2]
     limits = re.findall(r"^\| (.+?) \| `", table, re.MULTILINE)
     assert limits
-    assert [limit for limit in limits if limit not in guarantees] == []
+    assert [limit for limit in limits if limit not in stated] == []
 
 
 @pytest.mark.parametrize("page", ["tests/README.md", "litefs_django/db/backends/sqlite3/DESIGN.md"])

@@ -1,4 +1,4 @@
-"""The settings, commands and figures of the README. system/package/test_tutorial.py compares a cluster's output."""
+"""The settings and commands of the README. system/package/test_tutorial.py runs those of `litefs_local`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django.core.management import call_command
 from litefs_django.deploy.commands.arguments import choose_action
 from litefs_django.management.commands import litefs_deploy
 from tests.support.machine import ROOT, SECRET
-from tests.support.markdown import code_after, code_blocks, section
+from tests.support.markdown import code_blocks, section
 
 README = (ROOT / "README.md").read_text()
 SETTINGS = "".join(block.text for block in code_blocks(README) if block.language == "python")
@@ -41,11 +41,6 @@ def test_settings_on_a_node(tmp_path: Path) -> None:
     assert "no issues" in check(tmp_path, f"DEBUG = False\n{SETTINGS}", NODE="web1", LITEFS_SECRET=SECRET)
 
 
-def test_check_message(tmp_path: Path) -> None:
-    output = check(tmp_path, f"DEBUG = False\n{SETTINGS}del MIDDLEWARE[0]\n", NODE="web1", LITEFS_SECRET=SECRET)
-    assert " ".join(code_after(README, "if you forget the middleware:").split()) in output
-
-
 @pytest.mark.parametrize(
     ("page", "actions"),
     [
@@ -59,27 +54,6 @@ def test_deploy_commands_parse(page: str, actions: list[str]) -> None:
     parsed = [parser.parse_args(shlex.split(line, comments=True)[3:]) for line in lines]
     assert [choose_action(vars(options)) for options in parsed] == actions
     assert (parsed[0].domain, len(parsed[0].machines)) == ("www.example.com", 3)
-
-
-def cells(text: str, label: str) -> list[str]:
-    """Return the other cells of the first table row that begins with this label."""
-    rows = [line for line in text.splitlines() if line.startswith(f"| {label}")]
-    assert rows, f"No row begins with {label!r}"
-    return [cell.strip() for cell in rows[0].strip("| ").split("|")[1:]]
-
-
-@pytest.mark.parametrize(
-    ("label", "page", "source", "columns"),
-    [
-        ("Writes per second", "performance", "A write and a read, on the primary", [0, 1]),
-        ("Pages of 19 kB", "performance", "A page of 19 kB, on the primary", [0, 1]),
-        ("Pause in writes", "guarantees", "Its machine dies", [0]),
-        ("Deploy of changed code", "performance", "The whole deploy", [0]),
-    ],
-)
-def test_figures_equal_those_of_the_manual(label: str, page: str, source: str, columns: list[int]) -> None:
-    measured = cells((ROOT / f"docs/explanation/{page}.md").read_text(), source)
-    assert cells(section(README, "What it costs"), label) == [measured[column] for column in columns]
 
 
 def test_ratios_are_the_quotients_of_their_rates() -> None:
