@@ -1,6 +1,6 @@
 """The same calls on Django's FileSystemStorage and on the deployed storage.
 
-The manual has each exception: see "Names of uploads" and "Uploads in the database" in docs/howto/files.md.
+litefs_django/files/DESIGN.md has the exceptions for names, and "DatabaseStorage" in docs/howto/files.md the others.
 """
 
 from __future__ import annotations
