@@ -5,16 +5,38 @@ from __future__ import annotations
 import io
 import socket
 import time
+from collections.abc import Callable
 from http.client import HTTPException, HTTPMessage, HTTPResponse, LineTooLong, UnknownProtocol
-from typing import Any
+from typing import Any, TypeVar
 
 from litefs_django.forwarding.headers import Headers, joined
 from litefs_django.forwarding.transport import CHECK_INTERVAL, MAX_HEADERS, MAX_LINE_LENGTH, OutgoingRequest
+
+T = TypeVar("T")
 
 _VERSIONS = {"HTTP/1.0": 10, "HTTP/1.1": 11}
 _SWITCHING_PROTOCOLS = 101  # the only status below 200 that no other response follows
 _WITHOUT_BODY = (_SWITCHING_PROTOCOLS, 204, 304)
 _MIN_TIMEOUT = 0.001  # seconds; 0 would make the socket non-blocking
+
+
+def wait_for_primary(sock: socket.socket, outgoing: OutgoingRequest, attempt: Callable[[], T]) -> T:
+    """Repeat a read or write on `sock` while it times out, within the limits of the request. Raise OSError."""
+    deadline = time.monotonic() + outgoing.timeout
+    while True:
+        timeout = min(CHECK_INTERVAL, deadline - time.monotonic())
+        sock.settimeout(max(timeout, _MIN_TIMEOUT))
+        try:
+            return attempt()
+        except TimeoutError:
+            if outgoing.extension is not None:
+                deadline += outgoing.extension(deadline - time.monotonic())
+            if time.monotonic() >= deadline:
+                raise
+            if outgoing.should_give_up():
+                raise TimeoutError("another node has become the primary") from None
+            if outgoing.is_canceled():
+                raise ConnectionAbortedError("the request was canceled") from None
 
 
 class Response(HTTPResponse):
@@ -31,7 +53,8 @@ class Response(HTTPResponse):
 
     def begin(self) -> None:
         """Read the head. http.client would use the email parser, which is slow."""
-        head, separator, rest = self._wait().partition(b"\r\n\r\n")
+        first_bytes = wait_for_primary(self._sock, self._outgoing, self._peek)
+        head, separator, rest = first_bytes.partition(b"\r\n\r\n")
         is_informational = head.startswith(b"HTTP/1.1 1")
         has_head = bool(separator) and not is_informational
         if not has_head:
@@ -53,28 +76,18 @@ class Response(HTTPResponse):
         self._find_end_of_body()
         self.has_arrived = has_head and self.length == len(rest)
 
-    def _wait(self) -> bytes:
-        """Return the first bytes of the response, and leave them in the buffer. Raise TimeoutError."""
-        outgoing = self._outgoing
-        deadline = time.monotonic() + outgoing.timeout
-        while True:
-            timeout = min(CHECK_INTERVAL, deadline - time.monotonic())
-            self._sock.settimeout(max(timeout, _MIN_TIMEOUT))
-            try:
-                return self.fp.peek(1)
-            except TimeoutError:
-                if outgoing.extension is not None:
-                    deadline += outgoing.extension(deadline - time.monotonic())
-                if time.monotonic() >= deadline:
-                    raise
-                if outgoing.should_give_up():
-                    raise TimeoutError("another node has become the primary") from None
+    def _peek(self) -> bytes:
+        """Return the first bytes of the response, and leave them in the buffer."""
+        try:
+            return self.fp.peek(1)
+        except TimeoutError:
             # Python refuses to read from a file object that has timed out.
             self.fp.close()
             self.fp = self._sock.makefile("rb")
+            raise
 
     def _find_end_of_body(self) -> None:
-        """Set the attributes that HTTPResponse needs to read the body (RFC 9112, 6.3 and 9.3)."""
+        """Set the attributes that say where the body ends (RFC 9112, 6.3 and 9.3)."""
         has_body = self.status not in _WITHOUT_BODY and self._outgoing.method != "HEAD"
         self.chunked = has_body and self.by_name.get("transfer-encoding", "").lower().endswith("chunked")
         self.chunk_left = None

@@ -1,8 +1,8 @@
-"""Requests, responses and exceptions that both HTTP clients share (http_client.py, aiohttp_client.py)."""
+"""The requests, responses and exceptions of http_client.py."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from django.http import StreamingHttpResponse
@@ -17,11 +17,11 @@ from litefs_django.forwarding.signing import REFUSAL, SIDE_EFFECTS
 # Seconds. A node that does not accept the connection has received nothing, so the request can be sent again.
 CONNECT_TIMEOUT = 2.0
 # Seconds before an unused connection is closed. Servers close theirs after 2 s or more; a request sent at that moment
-# may or may not have been received. Under ASGI, the previous response may have taken this long, too.
+# may or may not have been received.
 MAX_IDLE = 1.0
 # The same for a connection with CONFIRMS, which may be closed at any moment. A TLS handshake costs more than a write.
 MAX_IDLE_CONFIRMED = 60.0
-# Seconds between two calls of OutgoingRequest.should_give_up.
+# Seconds between two calls of OutgoingRequest.should_give_up and is_canceled.
 CHECK_INTERVAL = 0.25
 # Limits for response headers. Servers set none for their applications.
 MAX_LINE_LENGTH = 1 << 16
@@ -44,9 +44,9 @@ class ConnectionLost(Exception):
 class OutgoingRequest:
     """A request to another node.
 
-    `timeout` is in seconds, for each chunk of the body and then for the response headers. Before the response headers,
-    the request ends with ConnectionLost when `should_give_up` returns True. The WSGI client calls `on_connected`.
-    `extension` gets the seconds that are left for the response headers, and returns the seconds to add.
+    `timeout` is in seconds, for each write of the body and then for the response headers. Before the response headers,
+    the request ends with ConnectionLost when `should_give_up` or `is_canceled` returns True.
+    `extension` gets the seconds that are left of the timeout, and returns the seconds to add.
     """
 
     url: str
@@ -60,7 +60,10 @@ class OutgoingRequest:
     tunnel: Tunnel | None = None  # replaces the connection to `url`
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
+    is_canceled: Callable[[], bool] = field(default=lambda: False, repr=False)
     extension: Callable[[float], float] | None = field(default=None, repr=False)
+    # uWSGI closes connections without the `Connection: close` that HTTP/1.1 requires. uvicorn never says `keep-alive`.
+    needs_keep_alive: bool = True
 
     @property
     def can_confirm(self) -> bool:
@@ -79,9 +82,7 @@ class PrimaryResponse(StreamingHttpResponse):
     `refusal` and `side_effects` are the values of the headers REFUSAL and SIDE_EFFECTS, which the client does not get.
     """
 
-    def __init__(
-        self, body: Iterator[bytes] | AsyncIterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]
-    ) -> None:
+    def __init__(self, body: Iterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]) -> None:
         self.refusal = next((value for name, value in headers if name.lower() == REFUSAL.lower()), None)
         self.side_effects = next((value for name, value in headers if name.lower() == SIDE_EFFECTS.lower()), "")
         self.received = response_headers(headers)

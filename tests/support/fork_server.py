@@ -35,7 +35,6 @@ FORKED = {"LITEFS_TEST_FORKED": "1"}
 
 # Only gunicorn reads the environment when it is imported, and none the settings.
 PRELOADED = (
-    "aiohttp.web",
     "cryptography.x509",
     "django.contrib.admin",
     "django.contrib.auth.apps",

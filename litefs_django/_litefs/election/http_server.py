@@ -1,4 +1,4 @@
-"""A small HTTP/1.1 server for this node's LiteFS and supervisor. Importing aiohttp would slow down each start."""
+"""A small HTTP/1.1 server for this node's LiteFS and supervisor."""
 
 from __future__ import annotations
 

@@ -10,7 +10,6 @@ from importlib.util import find_spec
 
 # By module, as in setup.cfg. The installed metadata may be missing, or belong to another version.
 REQUIREMENTS = {
-    "aiohttp": "aiohttp>=3.13.4",
     "apprise": "apprise>=2.4",
     "cryptography": "cryptography>=42",
     "django_prometheus": "django-prometheus==2.4.0",
@@ -26,7 +25,7 @@ REQUIREMENTS = {
     "uvicorn_worker": "uvicorn-worker>=0.2",
     "websockets": "websockets>=13",
 }
-_EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore"), "alerts": ("apprise",)}
+_EXTRAS = {"raft": ("cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore"), "alerts": ("apprise",)}
 
 
 def missing_packages(extra: str) -> list[str]:

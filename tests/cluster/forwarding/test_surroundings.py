@@ -38,7 +38,7 @@ def assert_same(site: Cluster, path: str = "/who/%7e/%c3%a4%2F?q=%7e") -> None:
 
 
 def test_monitoring(cluster: Cluster, serve: Serve, server: str) -> None:
-    """Sentry adds headers in http.client and aiohttp, OpenTelemetry only in aiohttp."""
+    """Sentry adds its headers in http.client, and the middleware adds those of OpenTelemetry."""
     serve(server, django={"TRACING": True})
     assert_same(cluster)
     assert add_author(cluster.replica, "posted").status == 200
@@ -46,7 +46,7 @@ def test_monitoring(cluster: Cluster, serve: Serve, server: str) -> None:
     assert cluster.replica.fetch("POST", "/failing/", {"name": "failing"}).status == 500
     assert cluster.replica.fetch("POST", "/big/?megabytes=2", b"").body == bytes(range(256)) * 4096 * 2
     assert authors(cluster.primary) == ["failing", "got", "posted"]
-    assert ("OPENTELEMETRY POST" in cluster.replica.output()) == (server == "uvicorn")
+    assert "OPENTELEMETRY POST" in cluster.replica.output()
     # The trace continues on the primary. It contains no cookies.
     traces = [set(re.findall(r"SENTRY (\w{32})", node.output())) for node in (cluster.primary, cluster.replica)]
     assert traces[0] & traces[1]

@@ -1,4 +1,4 @@
-"""Sentry and OpenTelemetry, which add headers inside http.client and aiohttp. They print what they would report."""
+"""Sentry and OpenTelemetry, which add headers to forwarded requests. They print what they would report."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from typing import Any
 
 import sentry_sdk
 from opentelemetry import trace
-from opentelemetry.instrumentation.aiohttp_client import AioHttpClientInstrumentor
 from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from sentry_sdk.transport import Transport
 
@@ -27,4 +26,3 @@ def start() -> None:
     provider = TracerProvider()
     provider.add_span_processor(_Printer())
     trace.set_tracer_provider(provider)
-    AioHttpClientInstrumentor().instrument()

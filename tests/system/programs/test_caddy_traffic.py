@@ -26,7 +26,7 @@ import pytest
 
 from litefs_django._litefs.peers import applications, repeated_checks
 from litefs_django._litefs.peers.certificates import issue_for_https
-from litefs_django.forwarding import aiohttp_client, http_client
+from litefs_django.forwarding import file_responses, http_client
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.signing import HOP
 from litefs_django.forwarding.transport import NotSent, OutgoingRequest
@@ -130,7 +130,9 @@ class Machine:
 
 
 async def send_async(outgoing: OutgoingRequest) -> bytes:
-    return b"".join([chunk async for chunk in await aiohttp_client.send(outgoing)])
+    response = await http_client.asend(outgoing)
+    file_responses.read_while_sending(response)
+    return b"".join([chunk async for chunk in response])
 
 
 @pytest.fixture
@@ -296,16 +298,13 @@ def test_forwarded_writes_share_a_connection(machine: Machine, monkeypatch: pyte
 
 
 def test_forwarded_writes_share_a_connection_under_asgi(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    connect = Mock(wraps=aiohttp_client._create_socket)
-    monkeypatch.setattr(aiohttp_client, "_create_socket", connect)
-    monkeypatch.setattr(aiohttp_client, "_confirming", set())
+    monkeypatch.setattr(http_client, "new_connection", connect := Mock(wraps=applications.new_connection))
     caddy = machine.start()
     with asyncio.Runner() as runner:
         forward = partial(machine.forward, runner=runner)
-        assert [forward(b"1"), forward(b"2"), forward(b"3"), connect.call_count] == [b"1", b"2", b"3", 2]
-        assert [forward(b""), forward(b""), connect.call_count] == [b"", b"", 4]
+        assert [forward(b"1"), forward(b"2"), forward(b"3"), connect.call_count] == [b"1", b"2", b"3", 1]
+        assert [forward(b""), forward(b""), connect.call_count] == [b"", b"", 3]
 
-        # The event loop does not run meanwhile, so the client takes the closed connection.
         caddy.kill()
         caddy.wait()
         caddy = machine.start()

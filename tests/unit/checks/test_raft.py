@@ -42,7 +42,7 @@ class TestExtra:
     @pytest.fixture(autouse=True)
     def _not_installed(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def find(name: str) -> object:
-            return None if name in ("pysyncobj", "aiohttp") else object()
+            return None if name in ("pysyncobj", "cryptography") else object()
 
         monkeypatch.setattr(extras, "find_spec", find)
 
@@ -51,16 +51,16 @@ class TestExtra:
         (message,) = run()
         assert ids([message]) == ["E050"]
         assert message.msg == (
-            "LITEFS[\"LEADER_ELECTION\"]: 'raft' needs aiohttp and pysyncobj, which are not installed here."
+            "LITEFS[\"LEADER_ELECTION\"]: 'raft' needs cryptography and pysyncobj, which are not installed here."
         )
-        assert message.hint == 'Run: pip install "aiohttp>=3.13.4" "pysyncobj==0.3.17"'
+        assert message.hint == 'Run: pip install "cryptography>=42" "pysyncobj==0.3.17"'
 
     @pytest.mark.parametrize(
         "command", [["litefs_run", "true"], ["litefs_status"], ["litefs_migrate", "--check"], ["litefs_config"]]
     )
     def test_commands(self, configure: Configure, command: list[str]) -> None:
         configure(raft(3))
-        with pytest.raises(CommandError, match=r'pip install "aiohttp\S+ "pysyncobj\S+"'):
+        with pytest.raises(CommandError, match=r'pip install "cryptography\S+ "pysyncobj\S+"'):
             call_command(*command)
 
     @pytest.mark.parametrize("litefs", [{}, {"ENABLED": False, "LEADER_ELECTION": "raft"}])
@@ -70,7 +70,7 @@ class TestExtra:
 
 
 @pytest.mark.parametrize(
-    ("missing", "fix"), [(("aiohttp", "cryptography", "pysyncobj"), "aiohttp>=3.13.4"), (("lz4",), "lz4>=4.3")]
+    ("missing", "fix"), [(("cryptography", "pysyncobj"), "cryptography>=42"), (("lz4",), "lz4>=4.3")]
 )
 def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str, ...], fix: str) -> None:
     (tmp_path / "project.py").write_text(

@@ -1,4 +1,4 @@
-"""aiohttp, asgiref, dns-lexicon, Huey, mfusepy, prometheus_client, PySyncObj's module and pytest."""
+"""asgiref, dns-lexicon, Huey, mfusepy, prometheus_client, PySyncObj's module and pytest."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
-import aiohttp
 import pytest
-from aiohttp import test_utils, web
 from asgiref.sync import sync_to_async
 from huey import MemoryHuey
 from lexicon._private.discovery import find_providers, load_provider_module
@@ -27,28 +25,6 @@ from prometheus_client import Counter, mmap_dict, values
 from tests.support.machine import libfuse_problem
 from tests.support.requirements import require
 from tests.unit.contracts import covers
-
-
-@covers("ClientResponse.start", "protocol.force_close")
-@pytest.mark.parametrize(("closes", "connections"), [(False, 1), (True, 2)])
-async def test_aiohttp_drops_a_marked_connection(closes: bool, connections: int) -> None:
-    protocols = set()
-
-    class Response(aiohttp.ClientResponse):
-        async def start(self, connection: Any) -> aiohttp.ClientResponse:
-            protocols.add(connection.protocol)
-            if closes:
-                connection.protocol.force_close()
-            return await super().start(connection)
-
-    async with (
-        test_utils.TestServer(web.Application()) as server,
-        aiohttp.ClientSession(response_class=Response) as client,
-    ):
-        for _ in range(2):
-            async with client.get(server.make_url("/")) as response:
-                await response.read()
-    assert len(protocols) == connections
 
 
 @covers("sys._current_frames", "SyncToAsync.thread_handler")

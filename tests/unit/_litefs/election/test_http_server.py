@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import subprocess
-import sys
 from contextlib import closing
 
 import pytest
@@ -43,8 +41,3 @@ async def test_an_invalid_request_is_refused(header: bytes) -> None:
 
 async def test_an_incomplete_request_does_not_run() -> None:
     assert await exchange(b"PUT /?a=b HTTP/1.1\r\nContent-Length: 2\r\n\r\n{") == b""
-
-
-def test_the_process_starts_without_aiohttp() -> None:
-    code = "import sys; sys.modules['aiohttp'] = None; import litefs_django._litefs.election.process"
-    subprocess.run([sys.executable, "-c", code], check=True)

@@ -35,7 +35,6 @@ STARTERS = {
     "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
     "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
     "directories/process.py": "test_a_thread_of_the_directories_ends_its_process",
-    "forwarding/aiohttp_client.py": "",  # only waits until the event loop ends
     "forwarding/slow_responses.py": "test_slow_view",  # for one health check
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
     "server/asgi.py": "test_streams_and_files",  # for one response, which gets its error
@@ -50,7 +49,7 @@ def test_each_thread_and_task_has_a_test() -> None:
         *STARTERS
     }
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    assert [name for name in STARTERS.values() if name and f"def {name}(" not in tests] == []
+    assert [name for name in STARTERS.values() if f"def {name}(" not in tests] == []
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), KeyError("a bug"), SystemExit(1)])
