@@ -12,7 +12,7 @@ import django
 
 NAMES = (
     "backup caches commits deployed directories distances failover forwarding full_load idle large local_start "
-    "losses metrics migrations overload pages queues reads relay replicas sizes strangers synchronous "
+    "losses metrics migrations overload pages queues reads relay replicas site sizes strangers synchronous "
     "uploads versions workers writers"
 )
 
@@ -35,6 +35,9 @@ def main() -> None:
     if options.json:
         json.dump({"benchmark": options.name, **sides.machine(), "figures": figures}, sys.stdout, indent=2)
         print()
+        return
+    if hasattr(benchmark, "report"):
+        print(benchmark.report(figures))
         return
     print(", ".join(f"{name} {value}" for name, value in sides.machine().items()))
     lines = benchmark.table(figures)

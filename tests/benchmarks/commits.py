@@ -9,7 +9,7 @@ that LiteFS itself sets.
 
 - LITEFS_BENCH_SECONDS, LITEFS_BENCH_ROUNDS: the length and the number of each side's turns
 - LITEFS_BENCH_LOADS: a part of the loads, for example "1x1 2x32 gunicorn"
-- LITEFS_BENCH_RELEASE: adds that release of tests/released, on three nodes of its own version
+- LITEFS_BENCH_LAST_RELEASE=1: adds the last release, on three nodes of its own version
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A crowd on a deployed machine with 1 GB and one worker, `before` (001e453a) and `after` (this version).
+"""A crowd on a deployed machine with 1 GB and one worker.
 
 Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m tests.benchmarks.crowd [PART ...] [--json]
 
@@ -27,7 +27,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.released import unpack
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import MAX_CONNECTIONS, PATIENCE, Crowd, Visit
 from tests.system.deploy.crowd_requests import FILL, PLACES, STORE, add_pages
@@ -35,8 +34,7 @@ from tests.system.deploy.machines import Machines, debian_mirror, fill_with_whee
 from tests.system.deploy.memory import GIGABYTE
 from tests.system.deploy.project import DOMAIN, Project, request, start_pebble
 
-BEFORE = "001e453a"
-PARTS = (("before", "after"), ("wsgi", "asgi"), ("waits", "computes", "reads", "slow"))
+PARTS = (("wsgi", "asgi"), ("waits", "computes", "reads", "slow"))
 STEPS = {0.5: 4, 1.0: 4, 1.5: 40, 3.0: 6, 5.0: 6}  # multiples of the capacity, and their seconds
 OVERLOAD = 1.5  # the first step above the capacity
 BURST = 30  # seconds of an overload in which the worker lets requests wait
@@ -63,9 +61,7 @@ def new_project() -> Iterator[Project]:
         yield project
 
 
-def deploy(project: Project, side: str, server: str) -> None:
-    released = project.machines.directory / "released"
-    project.variables = {"PYTHONPATH": str(unpack(BEFORE, released))} if side == "before" else {}
+def deploy(project: Project, server: str) -> None:
     settings = (project.path / "mysite/settings.py").read_text().replace(ASGI, "")
     project.write("mysite/settings.py", settings + ASGI if server == "asgi" else settings)
     is_first = not (project.path / "litefs_settings.py").exists()
@@ -175,16 +171,16 @@ def _median_ms(visits: Sequence[Visit]) -> float:
     return 1000 * median(visit.seconds if visit.status == 200 else PATIENCE for visit in visits)
 
 
-def run(sides: Sequence[str], servers: Sequence[str], pages: Sequence[str]) -> Iterator[dict[str, Any]]:
+def run(servers: Sequence[str], pages: Sequence[str]) -> Iterator[dict[str, Any]]:
     with new_project() as project:
         prepare_client()
-        for side, server in ((side, server) for side in sides for server in servers):
-            deploy(project, side, server)
+        for server in servers:
+            deploy(project, server)
             for page in pages:
                 machines = project.machines
                 row = slow_transfers(machines) if page == "slow" else rising_crowd(machines, server, page)
-                print(side, server, page, row, flush=True)
-                yield {"side": side, "server": server, "page": page, **row}
+                print(server, page, row, flush=True)
+                yield {"server": server, "page": page, **row}
                 restart_site(machines)
 
 

@@ -1,4 +1,4 @@
-"""Seconds until litefs_local prints its URLs, with this version and with 001e453a.
+"""Seconds until litefs_local prints its URLs, with this version and with the last release.
 
 The project is that of startproject, with a migrated database and 100 uploads. In the second row, it also has a
 node_modules and a .venv of 1 GB each, in files of 32 kB. The versions take LITEFS_BENCH_ROUNDS turns.
@@ -14,20 +14,19 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.released import unpack
+from tests.released import LAST, unpack
 from tests.support.local_cluster import Local
 from tests.support.machine import ROOT, litefs
 from tests.unit.deploy.checkout import Checkout
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "5"))
-RELEASE = "001e453a"  # its nodes run in the project itself
 TARGET = 1.2
 FILE_SIZE = 32 << 10
 
 
 def run() -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory:
-        packages = {"old": unpack(RELEASE, Path(directory, "released")), "new": ROOT}
+        packages = {"old": unpack(LAST, Path(directory, "released")), "new": ROOT}
         for package in packages.values():
             compileall.compile_dir(package / "litefs_django", quiet=1)
         checkout = Checkout(Path(directory))
@@ -63,7 +62,7 @@ def _compare(local: Local, packages: dict[str, Path]) -> dict[str, list[float]]:
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["project", RELEASE, "this version", f"ratio (<= {TARGET})"]]
+    lines = [["project", LAST, "this version", f"ratio (<= {TARGET})"]]
     for row in figures:
         cells = [f"{median(it):.1f} s ({min(it):.1f} to {max(it):.1f})" for it in (row["old"], row["new"])]
         lines.append([row["project"], *cells, f"{median(row['new']) / median(row['old']):.2f}"])

@@ -4,7 +4,7 @@ The table has as many MB as LITEFS_BENCH_MB says, in rows of 500 bytes that LZ4 
 another on it. `seconds` is the time from pre_migrate to post_migrate, and `all nodes` until each node has the result.
 `MB` is the most memory that the command has had, and `disk MB` the largest growth of the primary's data. `read MB` is
 what the whole machine has read from its disks meanwhile. All data is new, so these are pages that have left the cache.
-LITEFS_BENCH_RELEASE adds a cluster with that release of tests/released. Each side must end with the same schema and
+LITEFS_BENCH_LAST_RELEASE=1 adds a cluster with the last release. Each side must end with the same schema and
 rows, and no primary may lose its role.
 """
 

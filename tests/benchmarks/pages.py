@@ -5,7 +5,7 @@ other load on the machine affects all of them. Under WSGI connections are persis
 one. The site is quiet first: nothing has been written since the processes were started.
 
 - LITEFS_BENCH_ROUNDS: the number of each side's turns in each start
-- LITEFS_BENCH_RELEASE: adds a side with that release of tests/released
+- LITEFS_BENCH_LAST_RELEASE=1: adds a side with the last release
 """
 
 from __future__ import annotations

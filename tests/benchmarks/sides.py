@@ -19,7 +19,7 @@ from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.system.node_file import NOT_WAITING
-from tests.released import unpack
+from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.connections import create_tables, open_connection
 from tests.support.machine import SECRET, fuse_problem
@@ -28,7 +28,7 @@ from tests.support.supervisor import Supervisor
 
 OURS = "litefs_django"
 STOCK = "Django's sqlite3"
-RELEASE = os.environ.get("LITEFS_BENCH_RELEASE", "")  # one of tests/released, as a further side
+RELEASE = LAST if os.environ.get("LITEFS_BENCH_LAST_RELEASE") else ""  # as a further side
 
 
 def connect(node: Node, side: str, alias: str, **options: Any) -> DatabaseWrapper:

@@ -70,6 +70,12 @@ class Network(CleanedUp):
             self._switch.communicate()
         self._exit_stack.close()
 
+    @property
+    def pid(self) -> int:
+        """The process that forwards the packets."""
+        assert self._switch is not None
+        return self._switch.pid
+
     def address(self, host: int) -> str:
         return address(host)
 
@@ -115,6 +121,11 @@ class Network(CleanedUp):
         pairs = self.directions(self.hosts, self.hosts)
         distances = [(one, other, distance(regions[one - 1], regions[other - 1])) for one, other in pairs]
         self._change({"distances": distances, "jitter": jitter, "loss": loss})
+
+    def set_round_trip(self, seconds: float) -> None:
+        """Like `spread`, but with the same distance between all hosts."""
+        distances = [(one, other, seconds) for one, other in self.directions(self.hosts, self.hosts)]
+        self._change({"distances": distances, "jitter": 0.0, "loss": 0.0})
 
     def limit(self, host: int, rate: float | None) -> None:
         """Let a host receive `rate` bytes a second. With 0, it also sends nothing. `heal` does not end this."""

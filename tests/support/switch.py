@@ -88,7 +88,7 @@ class Switch:
 
     def run(self) -> None:
         """Forward packets until stdin is closed."""
-        ready = selectors.DefaultSelector()
+        ready = selectors.SelectSelector()  # epoll would round each delay up to whole milliseconds
         for number, tun in enumerate(self._hosts, 1):
             ready.register(tun, selectors.EVENT_READ, number)
         ready.register(sys.stdin, selectors.EVENT_READ, 0)

@@ -58,7 +58,10 @@ def test_deploy_commands_parse(page: str, actions: list[str]) -> None:
 
 def test_ratios_are_the_quotients_of_their_rates() -> None:
     page = (ROOT / "docs/explanation/performance.md").read_text().replace(",", "")
-    rows = re.findall(r"\| (\d+) \| (\d+) \| ([\d.]+) \|", section(page, "A deployed site"))
-    assert rows
-    for ours, plain, ratio in rows:
-        assert f"{int(ours) / int(plain):.2f}" == ratio
+    rows = re.findall(r"^\| [^|]+ \| ([\d.]+) ±\d+% (\|.*)", section(page, "The figures"), re.MULTILINE)
+    assert rows, "The table is missing. `tox run -e bench -- site` prints it."
+    for plain, others in rows:
+        figures = re.findall(r"([\d.]+) ±\d+% \(([\d.]+)\)", others)
+        assert len(figures) == others.count("|") - 1
+        for value, ratio in figures:
+            assert f"{float(value) / float(plain):.2f}" == ratio

@@ -1,0 +1,1 @@
+"""The site of the benchmark `site`: articles with comments and likes."""
