@@ -18,6 +18,7 @@ from litefs_django._litefs.databases.positions import (
     parse_positions,
 )
 from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
@@ -378,21 +379,24 @@ def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:
     return any(is_behind(mine, one) for one in best)
 
 
-async def accept_data_loss(member: LocalMember, node: str) -> dict[str, str]:
-    """Let only this node become the primary, whatever data it has. Return why that is impossible or unknown."""
+async def accept_data_loss(member: LocalMember, node: str) -> ChangeResult:
+    """Let only this node become the primary, whatever data it has."""
     state = member.state
     copies = {name: hello.copies for name, hello in member.peers.items()}
     copies[member.name] = member.reports.copies
     if state.lease is not None and state.lease.node == node:
         # This request is a repetition: the first response was lost.
-        return {"done": ""}
+        return ChangeResult(ChangeStatus.DONE)
     if state.lease is not None:
-        return {"error": f"{state.lease.node} is the primary. Run litefs_promote without --accept-data-loss."}
+        problem = f"{state.lease.node} is the primary. Run litefs_promote without --accept-data-loss."
+        return ChangeResult(ChangeStatus.REJECTED, problem)
     if copies.get(node) is None or not member.may_get_lease(node):
-        return {"error": f"{node} cannot become the primary: its LiteFS is not running, or it is not a member."}
+        problem = f"{node} cannot become the primary: its LiteFS is not running, or it is not a member."
+        return ChangeResult(ChangeStatus.REJECTED, problem)
     # Nodes that are down may have records with higher versions than the newest one that is known.
     record = InSync(version=member.in_sync.version + VERSIONS_OF_OTHERS, nodes=(node,))
     result = await propose(member, AcceptDataLoss(after=state.grants, in_sync=record), now() + ANSWER)
     if result is None or not result.is_done:
-        return {"waiting": "A majority of nodes must be up and connected to each other on RELAY_PORT."}
-    return {"done": ""}
+        problem = "A majority of nodes must be up and connected to each other on RELAY_PORT."
+        return ChangeResult(ChangeStatus.BLOCKED, problem)
+    return ChangeResult(ChangeStatus.DONE)

@@ -7,7 +7,7 @@ Source: LiteFS v0.5.14, consul/consul.go, and its client, hashicorp/consul/api v
 There are more requests, for this node's supervisor:
 - GET /litefs_django/status
 - PUT /litefs_django/members?add=NODE or ?remove=NODE asks the leader to change the member list. Repeat the request
-  until the response has "done" or "error".
+  until the response has "done" or "error" (raft/change_result.py).
 - PUT /litefs_django/accept_data_loss?node=NODE lets NODE become the primary although it lacks the newest data. The
   response is as for `members`.
 - PUT /litefs_django/successor?node=NODE tells NODE for a few seconds that commits are blocked until it is the primary.
@@ -72,9 +72,11 @@ class ConsulApi:
             case "GET", "/litefs_django/status":
                 return _as_json(self._status())
             case "PUT", "/litefs_django/members":
-                return _as_json(add_or_remove.request(self._member, **request.query))
+                result = add_or_remove.request(self._member, **request.query)
+                return _as_json(result.as_json())
             case "PUT", "/litefs_django/accept_data_loss":
-                return _as_json(await accept_data_loss(self._member, request.query["node"]))
+                result = await accept_data_loss(self._member, request.query["node"])
+                return _as_json(result.as_json())
             case "PUT", "/litefs_django/successor":
                 self._name_successor(request.query["node"])
                 return _as_response(Outcome.DONE)

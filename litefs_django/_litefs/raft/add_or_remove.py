@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.member_list import MemberList
 
 
-def request(member: LocalMember, *, add: str = "", remove: str = "") -> dict[str, str]:
-    """Ask the leader to add or remove one node.
-
-    Return {"done": TEXT} once a majority has stored the new list, {"error": TEXT} if the change is impossible,
-    {"waiting": TEXT} while a node is missing, and otherwise {}. Repeat the call until it returns "done" or "error".
-    """
+def request(member: LocalMember, *, add: str = "", remove: str = "") -> ChangeResult:
+    """Ask the leader to add or remove one node. Repeat the call until the change is done or rejected."""
     current = member.member_list
     names = set(current.names)
     if add:
@@ -19,21 +16,27 @@ def request(member: LocalMember, *, add: str = "", remove: str = "") -> dict[str
     else:
         names.discard(remove)
     if names == set(current.names):
-        if not member.membership.is_list_stored:
-            return {}
-        return {"done": f"The members are {', '.join(current.names)}."}
+        return _confirm(member, current)
 
     problem = _problem_of_adding(member, add) if add else _problem_of_removing(member, remove)
     if problem:
-        return {"error": problem}
+        return ChangeResult(ChangeStatus.REJECTED, problem)
     wanted = current.changed(names)
-    if missing := _missing_node(member, add, wanted):
-        return {"waiting": missing}
+    if problem := _problem_of_connections(member, add, wanted):
+        return ChangeResult(ChangeStatus.BLOCKED, problem)
     member.membership.request_list(wanted)
-    return {}
+    return ChangeResult(ChangeStatus.PENDING)
+
+
+def _confirm(member: LocalMember, current: MemberList) -> ChangeResult:
+    # Until a majority has stored the list, the next leader may have the former one.
+    if not member.membership.is_list_stored:
+        return ChangeResult(ChangeStatus.PENDING)
+    return ChangeResult(ChangeStatus.DONE, f"The members are {', '.join(current.names)}.")
 
 
 def _problem_of_adding(member: LocalMember, node: str) -> str:
+    # A member can become the primary, so each node needs its address.
     if node not in member.nodes:
         return (
             f'{node!r} is not in LITEFS["NODES"], or litefs_run has not been restarted since. Add it on all machines, '
@@ -51,15 +54,17 @@ def _problem_of_adding(member: LocalMember, node: str) -> str:
 def _problem_of_removing(member: LocalMember, node: str) -> str:
     if member.member_list.names == (node,):
         return f"{node} is the only member and cannot be removed."
+    # Only a member may hold the lease.
     if member.holder == node:
         return f"{node} is the primary. First make another node the primary: manage.py litefs_promote NODE"
     return ""
 
 
-def _missing_node(member: LocalMember, added: str, wanted: MemberList) -> str:
+def _problem_of_connections(member: LocalMember, added: str, wanted: MemberList) -> str:
     reachable = {member.name, *member.peers}
     if added and added not in reachable:
         return f"{added} is not connected. Start litefs_run there, or see its output for the reason."
+    # Without a majority, the primary could not renew its lease, and no further change could undo this one.
     if not wanted.has_majority(reachable):
         missing = ", ".join(sorted(set(wanted.names) - reachable))
         return f"After this change, no majority of the members would be connected. First start or remove {missing}."

@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ProgressCallback
+from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.timing import StallDetector
 from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
@@ -142,16 +143,17 @@ class LeaseProcess(RestartedProcess):
     def _change(self, path: str) -> str:
         """Repeat the request to the lease process until it is done. Raise SupervisorError on failure."""
         deadline = time.monotonic() + _CHANGE_TIMEOUT
-        answer: dict[str, str] = {}
+        result = ChangeResult(ChangeStatus.PENDING)
         while time.monotonic() < deadline:
-            answer = json.loads(self._request("PUT", f"/litefs_django/{path}") or "{}")
-            if "error" in answer:
-                raise SupervisorError(answer["error"])
-            if "done" in answer:
-                return str(answer["done"])
+            answer = self._request("PUT", f"/litefs_django/{path}")
+            result = ChangeResult.from_json(json.loads(answer or "{}"))
+            if result.status is ChangeStatus.REJECTED:
+                raise SupervisorError(result.message)
+            if result.status is ChangeStatus.DONE:
+                return result.message
             time.sleep(_RETRY_INTERVAL / 2)
-        if reason := answer.get("waiting"):
-            raise SupervisorError(reason)
+        if result.status is ChangeStatus.BLOCKED:
+            raise SupervisorError(result.message)
         raise SupervisorError(
             f"No majority of the members has confirmed the change within {_CHANGE_TIMEOUT:g} s. It may still take "
             "effect: see manage.py litefs_status."

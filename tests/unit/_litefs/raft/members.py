@@ -186,7 +186,7 @@ def _serve(member: LocalMember) -> None:
             member._raft.forceLogCompaction()
             answer["first"] = member._raft.log[0][1]
         if "change" in request:
-            answer = add_or_remove.request(member, **request["change"])
+            answer = add_or_remove.request(member, **request["change"]).as_json()
         if "propose" in request:
             answer = _propose(member, request["propose"], request["timeout"])
         sys.stdout.write(json.dumps(answer) + "\n")

@@ -16,6 +16,7 @@ import pytest
 
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft import add_or_remove, leader_placement, local_member, membership, raft_file, throttle
+from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.local_member import TICK, LocalMember
 from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log, transport
@@ -182,12 +183,15 @@ class SimulatedCluster:
         nodes = [self.nodes[name]._raft for name in names or self.nodes]
         return max(((raft.raftCurrentTerm, raft.selfNode.id) for raft in nodes if raft._isLeader()), default=(0, ""))[1]
 
-    def change(self, name: str, **change: str) -> dict[str, str]:
+    def change(self, name: str, **change: str) -> ChangeResult:
         """Do one step of a change of the members on this node."""
         result = add_or_remove.request(self.nodes[name], **change)
-        if result:
+        if result.status is not ChangeStatus.PENDING:
             self._log(f"{name} {change}: {result}")
         return result
+
+    def complete_change(self, name: str, **change: str) -> None:
+        self.run_until(lambda: self.change(name, **change).status is ChangeStatus.DONE)
 
     def use_lease(self, name: str) -> None:
         """Acquire the lease, or renew it."""

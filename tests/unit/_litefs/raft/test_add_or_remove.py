@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules.state import Barrier
 from tests.support.variants import slow
@@ -30,6 +31,20 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         cluster.kill_all()
 
 
+@pytest.mark.parametrize(
+    ("result", "content"),
+    [
+        (ChangeResult(ChangeStatus.DONE), {"done": ""}),
+        (ChangeResult(ChangeStatus.REJECTED, "why"), {"error": "why"}),
+        (ChangeResult(ChangeStatus.BLOCKED, "why"), {"waiting": "why"}),
+        (ChangeResult(ChangeStatus.PENDING), {}),
+    ],
+)
+def test_format_has_not_changed(result: ChangeResult, content: dict[str, str]) -> None:
+    assert result.as_json() == content
+    assert ChangeResult.from_json(content) == result
+
+
 def test_former_leader_keeps_the_newer_list(start: Start) -> None:
     cluster = start("web1", "web2", "web3", nodes=3)
     old = cluster.leader()
@@ -46,7 +61,12 @@ def test_former_leader_changes_nothing(start: Start) -> None:
     follower, new = sorted({"web1", "web2", "web3"} - {old})
     pair = (follower, new)
     cluster.loses = lambda sender, to, message: message["type"] == "hello" and to in pair and sender not in pair
-    cluster.run_until(lambda: cluster.change(old, add="web4") or "web4" in cluster.nodes[old].member_list.names)
+
+    def has_added() -> bool:
+        result = cluster.change(old, add="web4")
+        return result.status is not ChangeStatus.PENDING or "web4" in cluster.nodes[old].member_list.names
+
+    cluster.run_until(has_added)
     cluster.run_for(0.2)
     for name in (old, "web4", "web5"):
         cluster.connect(name, new, is_possible=False)
@@ -83,7 +103,7 @@ def test_votes_of_a_removed_node_do_not_count(start: Start) -> None:
     leader = cluster.leader()
     voter, *late = sorted(cluster.nodes.keys() - {leader})
     cluster.loses = lambda _, receiver, message: message["type"] == "hello" and receiver in late
-    cluster.run_until(lambda: "done" in cluster.change(leader, remove=late[0]))
+    cluster.complete_change(leader, remove=late[0])
     cluster.split({leader, voter}, late)
     newer = asdict(cluster.nodes[voter].hello())
 
@@ -104,7 +124,7 @@ def test_removed_node_in_a_higher_term_still_has_a_leader(start: Start) -> None:
     cluster.split({leader, other}, {removed})
     cluster.nodes[removed]._raft.stop_leading(term=99)
     cluster.run_for(2)
-    cluster.run_until(lambda: "done" in cluster.change(leader, remove=removed))
+    cluster.complete_change(leader, remove=removed)
     cluster.split()
     cluster.run_for(2)
     assert cluster.nodes[removed].raft_leader == cluster.leader()
@@ -127,9 +147,11 @@ def test_majority_remains_connected(start: Start) -> None:
     dead, other = sorted(cluster.nodes.keys() - {leader})
     cluster.kill(dead)
     cluster.run_for(0.5)
-    assert f"First start or remove {dead}." in cluster.change(leader, remove=other)["waiting"]
-    cluster.run_until(lambda: "done" in cluster.change(leader, remove=dead))
-    cluster.run_until(lambda: "done" in cluster.change(leader, remove=other))
+    result = cluster.change(leader, remove=other)
+    assert result.status is ChangeStatus.BLOCKED
+    assert f"First start or remove {dead}." in result.message
+    cluster.complete_change(leader, remove=dead)
+    cluster.complete_change(leader, remove=other)
     assert cluster.nodes[leader].member_list.names == (leader,)
 
 
@@ -166,7 +188,7 @@ def test_lost_members_that_have_continued_are_refused(start: Start, elections: i
         cluster.kill(name, loses_disk=True)
     for name in ("web1", "web3"):
         cluster.start(name)
-    cluster.run_until(lambda: "done" in cluster.change("web2", add="web1"))
+    cluster.complete_change("web2", add="web1")
 
 
 def test_members_that_have_not_continued_get_the_recovered_list(start: Start) -> None:
@@ -179,7 +201,7 @@ def test_members_that_have_not_continued_get_the_recovered_list(start: Start) ->
     cluster.kill("web1")
     for name in ("web1", "web3"):
         cluster.start(name)
-    cluster.run_until(lambda: "done" in cluster.change("web1", add="web3"))
+    cluster.complete_change("web1", add="web3")
 
 
 def make_too_old(cluster: SimulatedCluster, *names: str) -> None:
@@ -225,7 +247,7 @@ def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
     cluster = start("web1", nodes=4)
     cluster.kill("web4")
     for name in ("web2", "web3"):
-        cluster.run_until(lambda name=name: "done" in cluster.change("web1", add=name))  # type: ignore[misc]
+        cluster.complete_change("web1", add=name)
     cluster.run_for(2)
     cluster.kill("web1", loses_disk=True)
     cluster.split({"web1", "web4"}, {"web2", "web3"})
