@@ -18,6 +18,8 @@ from litefs_django._litefs.system.paths import exists
 # A batch contains about this many bytes of pages, or a single larger transaction.
 _MAX_SIZE = 3 << 20
 
+_Pages = dict[int, bytes]  # by number
+
 
 @dataclass(frozen=True, slots=True)
 class Batch:
@@ -41,8 +43,16 @@ def local_checksum(files: LtxFiles, txid: int) -> int | None:
 
 def stored_header(header: Header, time: int) -> StoredHeader:
     """Return a transaction of LiteFS as a file of the backup."""
-    fields = header.page_size, header.size, header.first, header.last, time, header.before, header.after
-    return StoredHeader(*fields, begin=time)
+    return StoredHeader(
+        page_size=header.page_size,
+        size=header.size,
+        first=header.first,
+        last=header.last,
+        time=time,
+        before=header.before,
+        after=header.after,
+        begin=time,
+    )
 
 
 def time_of(header: Header, floor: int) -> int:
@@ -57,69 +67,104 @@ def _read_later(file: Path) -> Iterator[Page]:
         raise Conflict(f"{file} cannot be stored: {error.strerror}.") from error
 
 
-class BatchReader:
-    """Reads the transactions after `last` from LiteFS's directory `ltx`. All methods raise OSError.
+def _max_pages(header: Header) -> int:
+    return _MAX_SIZE // header.page_size
 
-    `floor` is the time of the last transaction. `is_broken` returns True for one with a wrong checksum.
+
+class BatchReader:
+    """Reads the transactions after `start` from LiteFS's directory `ltx`. All methods raise OSError.
+
+    `floor` is the time of the last transaction. `is_broken` returns True, once, for one with a wrong checksum.
     """
 
     def __init__(
-        self, ltx: Path, last: Header, floor: int, is_broken: Callable[[int], bool] = lambda txid: False
+        self, ltx: Path, start: Header, floor: int, is_broken: Callable[[int], bool] = lambda txid: False
     ) -> None:
-        self.last = last
         self.floor = floor
         self._ltx = ltx
+        self._previous = start  # the last transaction of the last batch
         self._is_broken = is_broken
-        self._skipped = 0
+        self._skipped_txid = 0
+
+    @property
+    def last_txid(self) -> int:
+        """The last TXID that was read."""
+        return self._previous.last
 
     def read(self, current: int | None, until: int | None = None) -> Batch | None:
         """Return the next batch, which ends at the TXID `until` at the latest; None if there is none.
 
         Transactions of the Unix second `current` are left out, because more of them may follow.
         """
-        last = self.last
-        first = None
-        pages: dict[int, bytes] = {}
-        while header := self._following(last):
-            is_too_new = header.time // SECOND == current or last.last == until
-            if is_too_new or (first and not self._is_together(first, header)):
-                break
-            file = self._ltx / file_name(header.last)
-            limit = _MAX_SIZE // header.page_size
-            # Another page size means a new database with the same name.
-            if header.page_size != last.page_size or self._is_broken(header.last):
-                self._skipped = header.last
-            if header.last == self._skipped:
-                if first:
-                    break
-                return Batch(self._finish(header, header, current), None, 0)
-            changed = dict(islice(read_pages(file), limit + 1))
-            if first is None and len(changed) > limit:
-                size = max_size(header.size, header.page_size)
-                return Batch(self._finish(header, header, current), partial(_read_later, file), size)
-            if len(changed) > limit or len(pages) + len(changed) > 2 * limit:
+        transactions = self._transactions(current, until)
+        first = next(transactions, None)
+        if first is None:
+            return None
+        if self._needs_snapshot(first, self._previous):
+            return Batch(self._advance(first, first, current), None, 0)
+        pages = self._read_if_small(first)
+        if pages is None:
+            # A large transaction is read during its upload, so that it is never in memory as a whole.
+            read_later = partial(_read_later, self._ltx / file_name(first.last))
+            return Batch(self._advance(first, first, current), read_later, max_size(first.size, first.page_size))
+        last, pages = self._merge(first, pages, transactions)
+        size = max_size(len(pages), last.page_size)
+        return Batch(self._advance(first, last, current), partial(sorted, pages.items()), size)
+
+    def _transactions(self, current: int | None, until: int | None) -> Iterator[Header]:
+        """Yield the unread transactions, up to the limits of `read`."""
+        previous = self._previous
+        while header := self._following(previous):
+            if header.time // SECOND == current or previous.last == until:
+                return
+            yield header
+            previous = header
+
+    def _merge(self, first: Header, pages: _Pages, following: Iterable[Header]) -> tuple[Header, _Pages]:
+        """Add the following transactions while they fit. Return the last one that was added, and all pages."""
+        last = first
+        for header in following:
+            changed = self._read_if_small(header) if self._may_join(header, first, last) else None
+            if changed is None or len(pages) + len(changed) > 2 * _max_pages(header):
                 break
             if header.size < last.size:  # the last pages are lost, also if the database grows again
                 pages = {number: page for number, page in pages.items() if number <= header.size}
             pages |= changed
-            first = first or header
             last = header
-        if first is None:
-            return None
-        size = max_size(len(pages), last.page_size)
-        return Batch(self._finish(first, last, current), partial(sorted, pages.items()), size)
+        return last, pages
 
-    @staticmethod
-    def _is_together(first: Header, header: Header) -> bool:
-        """Only the end of a file can be restored, so no file continues in the next second."""
-        return header.time // SECOND == first.time // SECOND and header.last - first.first < MAX_TRANSACTIONS
+    def _may_join(self, header: Header, first: Header, last: Header) -> bool:
+        """Return True if a batch with the transactions `first` to `last` may contain this one, too."""
+        # Only the end of a file can be restored, so no file continues in the next second.
+        if header.time // SECOND != first.time // SECOND:
+            return False
+        # A search for a TXID lists only the files that begin at most this far before it.
+        if header.last - first.first >= MAX_TRANSACTIONS:
+            return False
+        return not self._needs_snapshot(header, last)
 
-    def _finish(self, first: Header, last: Header, current: int | None) -> StoredHeader:
+    def _needs_snapshot(self, header: Header, previous: Header) -> bool:
+        """Return True if only a snapshot can contain this transaction."""
+        # Another page size means a new database with the same name.
+        if header.page_size != previous.page_size or self._is_broken(header.last):
+            # This may end a batch. The next batch then asks again, but `is_broken` reports it only once.
+            self._skipped_txid = header.last
+        return header.last == self._skipped_txid
+
+    def _read_if_small(self, header: Header) -> _Pages | None:
+        """Return the pages of a transaction; None if it is too large to share a batch."""
+        limit = _max_pages(header)
+        pages = dict(islice(read_pages(self._ltx / file_name(header.last)), limit + 1))
+        return pages if len(pages) <= limit else None
+
+    def _advance(self, first: Header, last: Header, current: int | None) -> StoredHeader:
+        """Record that these transactions are read. Return the header of their file."""
         begin = time_of(first, self.floor)
         end = time_of(last, begin)
         following = self._following(last)
         next_second = following.time // SECOND if following else current
-        self.last = last
+        # Nothing raises from here on, so a call after an error reads the same transactions again.
+        self._previous = last
         self.floor = end
         ends_second = next_second is not None and end // SECOND < next_second
         header = replace(last, first=first.first, before=first.before)
@@ -141,6 +186,8 @@ class BatchReader:
         which is slow, shows that.
         """
         files = LtxFiles(self._ltx)
-        file = files.ending(self.last.last)
-        is_last = file is not None and read_header(file).after == self.last.after
-        return (is_last and not (lists_files and files.last > self.last.last)) or bool(self._following(self.last))
+        file = files.ending(self.last_txid)
+        is_unchanged = file is not None and read_header(file).after == self._previous.after
+        if is_unchanged and not (lists_files and files.last > self.last_txid):
+            return True
+        return self._following(self._previous) is not None

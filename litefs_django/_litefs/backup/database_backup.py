@@ -58,6 +58,10 @@ class DatabaseBackup:
         self._has_failed = False
 
     @property
+    def last_txid(self) -> int:
+        return self.last.last
+
+    @property
     def needs_snapshot(self) -> bool:
         return not self.base or self.base < self.skipped
 
@@ -76,7 +80,7 @@ class DatabaseBackup:
                 is_complete = False
         end = self.owner.mark.end
         # A busy site does not pay for a second request each second: its next file confirms the last one.
-        is_due = self.owner.is_heartbeat_due or end is None or (is_idle and end.last != self.last.last)
+        is_due = self.owner.is_heartbeat_due or end is None or (is_idle and end.last != self.last_txid)
         if is_idle and not self.reader.is_continued(lists_files=is_due):
             raise Conflict(f"LiteFS has deleted or replaced transactions before they were stored in {self.url}.")
         if is_due and is_complete and current is not None:
@@ -96,7 +100,7 @@ class DatabaseBackup:
         self.owner.update(end=self._end(until))
 
     def _end(self, until: int) -> End:
-        return End(self.last.last, self.last.after, until)
+        return End(self.last_txid, self.last.after, until)
 
     def _read(self, current: int | None) -> bool:
         """Add batches to the uploads. Return True if none is left."""
@@ -143,7 +147,7 @@ class DatabaseBackup:
                 self.owner.write(0, batch.header, batch.pages, batch.size)
         except FileNotFoundError:
             return False
-        return reader.last.last == last
+        return reader.last_txid == last
 
     def _is_broken(self, txid: int) -> bool:
         is_broken = self.checksums.is_broken(txid)

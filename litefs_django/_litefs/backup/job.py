@@ -215,7 +215,7 @@ class Job:
             error = Refused(_RIVAL.format(node=owner.rival, url=backup.url))
         status = replace(self._status, needs_decision=owner.rival is not None, unfinished_at=owner.mark.unfinished_at)
         if is_complete and not backup.needs_snapshot:
-            status = replace(status, complete_at=began, stored=backup.last.last, proved_at=owner.mark.proved_at)
+            status = replace(status, complete_at=began, stored=backup.last_txid, proved_at=owner.mark.proved_at)
         self._set(status, error)
         return is_complete
 

@@ -114,7 +114,7 @@ class Maintenance:
         if not backup.needs_snapshot and abs(now - self._snapshot_at) < _DAY:
             return
         # If the bucket deletes files by their age, an unchanged database needs a new copy, too.
-        if backup.needs_snapshot or backup.last.last > backup.base or self._keep == math.inf:
+        if backup.needs_snapshot or backup.last_txid > backup.base or self._keep == math.inf:
             self._store_snapshot()
         self._snapshot_at = time.time()
         self._has_new_snapshot = True
@@ -197,7 +197,7 @@ class Maintenance:
         # The late file may have replaced a file of this owner.
         others = self._store.files(0, mark.history, file.first, file.last) if file.level == 0 else []
         is_covered = any(each.first == file.first and each.path != file.path for each in others)
-        if file.level == 0 and not is_covered and file.last <= self._backup.last.last:
+        if file.level == 0 and not is_covered and file.last <= self._backup.last_txid:
             self._backup.store_again(file.first, file.last, 0)
 
     def _check_snapshot(self) -> None:
@@ -216,7 +216,7 @@ class Maintenance:
 
     def _check_chain(self) -> None:
         """Ask for a snapshot if a file is gone that the last stored transaction needs."""
-        last = self._backup.last.last
+        last = self._backup.last_txid
         catalog = Catalog(self._store)
         history = replace(catalog.histories[-1], parent=None)
         chain = catalog.files(history, SNAPSHOTS)[-1:]

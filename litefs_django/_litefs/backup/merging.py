@@ -33,7 +33,7 @@ class Merger:
     def merge(self, level: int) -> None:
         """Merge the files of the level below that are not in this level yet."""
         self._merged = self._merged or self._find_merged()
-        target = self._backup.last.last if level == 1 else self._merged[level - 1]
+        target = self._backup.last_txid if level == 1 else self._merged[level - 1]
         if target <= self._merged[level]:
             return
         files = self._list(level, target)
