@@ -38,7 +38,7 @@ class ClusterMemory:
     has_peers: bool = False
     ended: set[str] = field(default_factory=set)
 
-    def is_heir(self, mark: Mark) -> bool:
+    def ran_beside_owner(self, mark: Mark) -> bool:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
         if mark.token == self.token:
             return True
@@ -46,6 +46,10 @@ class ClusterMemory:
             # Format 2 does not record the nodes.
             return mark.node in self.followed and mark.cluster in (None, self.cluster)
         return any(each in self.own_ids for each in mark.nodes.values())
+
+    def is_other_cluster(self, mark: Mark) -> bool:
+        """Return True if the owner's cluster id differs from this node's. An unknown id proves nothing."""
+        return None not in (mark.cluster, self.cluster) and mark.cluster != self.cluster
 
     def update(self, peers: Peers) -> None:
         """Ask this node's LiteFS and, on the primary, those of the others."""

@@ -46,3 +46,7 @@ class Conflict(BackupError):
 
 class Refused(BackupError):
     """This node must not continue the backup until an admin decides."""
+
+
+class Waiting(BackupError):
+    """This node has to wait before it takes over."""

@@ -14,7 +14,7 @@ from functools import partial
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
 from litefs_django._litefs.backup.consent import answer_claim
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
-from litefs_django._litefs.backup.errors import BackupError, Conflict, Refused
+from litefs_django._litefs.backup.errors import BackupError, Conflict, Refused, Waiting
 from litefs_django._litefs.backup.litestream_format import SECOND
 from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.node_record import Memory, NodeRecord
@@ -22,7 +22,7 @@ from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
 from litefs_django._litefs.backup.store import BackupStore, database_url
-from litefs_django._litefs.backup.takeover import Successor, Waiting
+from litefs_django._litefs.backup.takeover import Successor
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.transaction_files import LtxFiles, file_name
 from litefs_django._litefs.errors import LiteFSError
@@ -158,7 +158,7 @@ class Job:
         self._replica_at = time.time()
         self._is_interrupted = True
         if self._successor is not None:
-            self._successor.interrupt()
+            self._successor.safeguards.interrupt()
         if is_replica:
             self._close()
             if self._cluster.followed:  # the primary decides now, and this node has its transactions
@@ -241,7 +241,7 @@ class Job:
             self._shared.update_cluster()
         backup = self._successor.take_over(self._replica_at)
         if self._leader is None:  # an added database may be deleted, and then has no regular heartbeat
-            self._cluster.ended |= self._successor.silent_owners
+            self._cluster.ended |= self._successor.safeguards.silent_owners
         logger.info("backup of %s: storing transactions in %s", self._name, config.url)
         snapshot = partial(take_snapshot, config.litefs_url, self._name, self._ltx, config.data_path)
         return backup, _MaintenanceRuns(Maintenance(backup, config.keep, snapshot), self._maintaining)

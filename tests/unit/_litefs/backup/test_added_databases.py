@@ -13,14 +13,13 @@ import pytest
 from litefs_django._litefs.backup import process
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.discovery import why_absent
-from litefs_django._litefs.backup.errors import NotInBackup
+from litefs_django._litefs.backup.errors import NotInBackup, Waiting
 from litefs_django._litefs.backup.job import Job, Shared
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.records import read_mark
 from litefs_django._litefs.backup.status_file import StatusFile
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
-from litefs_django._litefs.backup.takeover import Waiting
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from tests.unit._litefs.backup.simulation import DAY, Node
 

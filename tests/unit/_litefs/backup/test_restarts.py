@@ -7,10 +7,9 @@ import json
 import pytest
 
 from litefs_django._litefs.backup.consent import answer_claim
-from litefs_django._litefs.backup.errors import Refused
+from litefs_django._litefs.backup.errors import Refused, Waiting
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.records import Claim, read_claim
-from litefs_django._litefs.backup.takeover import Waiting
 from tests.unit._litefs.backup.conftest import Restore
 from tests.unit._litefs.backup.simulation import DAY, Clock, MemoryStorage, Node, refuse
 
@@ -108,7 +107,7 @@ def test_role_returns_after_another_owner(node: Node) -> None:
     second = node.replica("second")
     reboot(second)
     second.wait(1)
-    second.successor.interrupt()
+    second.successor.safeguards.interrupt()
     node.start()
     node.wait(20)
     second.wait(1)

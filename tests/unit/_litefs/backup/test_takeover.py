@@ -8,10 +8,9 @@ from dataclasses import replace
 import pytest
 
 from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.errors import NotInBackup, Refused
+from litefs_django._litefs.backup.errors import NotInBackup, Refused, Waiting
 from litefs_django._litefs.backup.node_record import Permit
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.takeover import Waiting
 from tests.support.variants import slow
 from tests.unit._litefs.backup.conftest import Restore
 from tests.unit._litefs.backup.simulation import Clock, MemoryStorage, Node, refuse
