@@ -19,7 +19,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.health.backup import backup_reports
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.supervisor_status import ask_own_status
-from litefs_django._litefs.replication.pending_transactions import litefs_events
+from litefs_django._litefs.replication.events import litefs_events
 from tests.benchmarks import commits
 from tests.support.cluster import Cluster
 from tests.support.node import DATABASE, Node

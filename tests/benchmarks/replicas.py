@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import quantiles
 from typing import Any
 
-from litefs_django._litefs.replication.pending_transactions import litefs_events
+from litefs_django._litefs.replication.events import litefs_events
 from litefs_django._litefs.system.node_file import NodeFile
 from tests.support.machine import ROOT, fuse_problem, litefs
 

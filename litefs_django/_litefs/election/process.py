@@ -33,8 +33,9 @@ from litefs_django._litefs.raft.proposals import hand_over_leadership
 from litefs_django._litefs.raft.rules.layout import FAR
 from litefs_django._litefs.raft.rules.timing import VoteReason
 from litefs_django._litefs.replication import last_transactions
+from litefs_django._litefs.replication.events import OwnEvents
 from litefs_django._litefs.replication.lock_watch import LockWatch, Need
-from litefs_django._litefs.replication.pending_transactions import PendingTransactions
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions, Source
 from litefs_django._litefs.replication.relay import Relay
 from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
@@ -120,7 +121,8 @@ class _Services:
         self._readers_file = ReadersFile(config.run_path)
         self._spool = Spool(config.directory)
         self._need = Need.ORDINARY
-        self._receipts = self._make_receipts(config.litefs_url) if config.litefs_url else None
+        self._receipts = self._make_receipts() if config.litefs_url else None
+        self._own_events = self._make_own_events()
         self._lock_watch = self._make_lock_watch()
         self._relay = self._make_relay()
         self._tunnel = TunnelEntrance(config.run_path, partial(self._relay.spares.take, protocol=TUNNEL))
@@ -184,12 +186,15 @@ class _Services:
             observe=self._receipts.open_connection if self._receipts else None,
         )
 
-    def _make_receipts(self, litefs_url: str) -> ReceiptSender:
-        incoming = PendingTransactions(
-            self._node_file.set_waiting_since, litefs_url, read_positions=lambda: self._read_positions() or {}
-        )
+    def _make_receipts(self) -> ReceiptSender:
+        incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
         keeper = Safekeeper(self._spool, self._read_positions, incoming.has_applied)
         return ReceiptSender(self._member, incoming, keeper)
+
+    def _make_own_events(self) -> OwnEvents | None:
+        if self._config.litefs_url is None or self._receipts is None:
+            return None
+        return OwnEvents(self._receipts.incoming, self._config.litefs_url, lambda: self._read_positions() or {})
 
     def _make_lock_watch(self) -> LockWatch | None:
         if self._litefs is None or self._receipts is None:
@@ -223,6 +228,8 @@ class _Services:
 
     async def run(self) -> int:
         """Return the exit status."""
+        if self._own_events is not None:
+            self._own_events.start()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._end)
         on_task_error(self._end)
@@ -326,8 +333,8 @@ class _Services:
 
     def _publish_deadline(self, deadline: float) -> None:
         lease = self._lease.local_lease
-        if self._receipts is not None:
-            self._receipts.incoming.set_primary(lease is not None)
+        if self._own_events is not None:
+            self._own_events.set_primary(lease is not None)
         if self._standby is not None:
             self._standby.begin(lease.grant if lease else 0)
         self._node_file.set_deadline(deadline)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import time
 
+from litefs_django._litefs.replication.events import OwnEvents, PrimaryEvents
 from litefs_django._litefs.replication.lock_watch import LockWatch, Need
-from litefs_django._litefs.replication.pending_transactions import PendingTransactions
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions, Source
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.fence import CONSUL_ERRORS, read_holder
@@ -25,7 +26,9 @@ def watch_lock(config: SupervisorConfig, litefs: LiteFSProcess, node_file: NodeF
     def find_primary() -> str | None:
         return config.urls.get(litefs.mount_report.primary or "")
 
-    pending = PendingTransactions(node_file.set_waiting_since, config.urls[config.name], find_primary, client.positions)
+    pending = PendingTransactions(node_file.set_waiting_since, Source.PRIMARY_EVENTS)
+    OwnEvents(pending, config.urls[config.name], client.positions).start()
+    PrimaryEvents(pending, find_primary).start()
     LockWatch(client, pending, config.run_path, _LockNeed(config, pending).find).start()
 
 

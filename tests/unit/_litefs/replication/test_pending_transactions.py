@@ -10,7 +10,8 @@ import pytest
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.replication import pending_transactions
-from litefs_django._litefs.replication.pending_transactions import PendingTransactions
+from litefs_django._litefs.replication.events import OwnEvents, PrimaryEvents
+from litefs_django._litefs.replication.pending_transactions import LiteFSRole, PendingTransactions, Source
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.support.machine import wait_until
 
@@ -59,9 +60,10 @@ class FakeCluster:
         self.published: list[int] = []
         self.replica, self.primary = FakeEvents(), FakeEvents()
         self.positions: dict[str, Position] = {}
-        self.pending = PendingTransactions(
-            self.published.append, self.replica.url, lambda: self.primary.url, lambda: self.positions
-        )
+        self.pending = PendingTransactions(self.published.append, Source.PRIMARY_EVENTS)
+        self.own_events = OwnEvents(self.pending, self.replica.url, lambda: self.positions)
+        self.own_events.start()
+        PrimaryEvents(self.pending, lambda: self.primary.url).start()
         self.replica.connect()
         self.replica.transaction(0)
         wait_until(lambda: self.pending.applied_count, "the replica is followed")
@@ -119,12 +121,22 @@ def test_the_primary_reports_a_transaction_whose_event_is_lost(cluster: FakeClus
 def test_the_primary_does_not_answer() -> None:
     """Readers must not keep their lock then: LiteFS needs it to follow the next primary."""
     published: list[int] = []
-    replica, primary = FakeEvents(), FakeEvents()
-    PendingTransactions(published.append, replica.url, lambda: primary.url)
+    primary = FakeEvents()
+    pending = PendingTransactions(published.append, Source.PRIMARY_EVENTS)
+    PrimaryEvents(pending, lambda: primary.url).start()
     primary.accept()
     assert NOT_WAITING not in published
-    replica.close()
     primary.close()
+
+
+@pytest.mark.parametrize("source", Source)
+def test_only_a_connected_relay_sees_each_transaction(source: Source) -> None:
+    pending = PendingTransactions(lambda since: None, source)
+    pending.begin_stream(LiteFSRole.FOLLOWING)
+    missed_before = pending.may_miss_wait
+    pending.set_connected(True)
+    assert missed_before
+    assert pending.may_miss_wait is (source is Source.PRIMARY_EVENTS)
 
 
 def test_litefs_waits_without_a_transaction(cluster: FakeCluster) -> None:
@@ -145,24 +157,25 @@ def test_what_litefs_has_applied_counts_only_for_its_stream(cluster: FakeCluster
 
 
 @pytest.mark.parametrize(("behind", "is_long"), [(1, False), (50, True)])
-def test_steady_writes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, behind: int, is_long: bool) -> None:
+def test_steady_writes(monkeypatch: pytest.MonkeyPatch, behind: int, is_long: bool) -> None:
     """Some transaction is always waiting. Readers make a long pause after a second, but only if LiteFS lags."""
     now = 10**9
     monkeypatch.setattr(pending_transactions, "boottime_ns", lambda: now)
+    pending = PendingTransactions(lambda since: None, Source.RELAY)
     waits = []
     for txid in range(100, 1100):
         now += 5_000_000
-        cluster.pending.add("db.sqlite3", txid)
-        cluster.pending._remove("db.sqlite3", txid - behind)
-        waits.append(cluster.pending.seconds_waited())
+        pending.add("db.sqlite3", txid)
+        pending.record_applied("db.sqlite3", Position(txid - behind, "a" * 16))
+        waits.append(pending.seconds_waited())
     assert (max(waits) >= 1) is is_long
 
 
 def test_a_primary_reads_no_events(cluster: FakeCluster) -> None:
-    cluster.pending.set_primary(True)
+    cluster.own_events.set_primary(True)
     cluster.replica.transaction(2)
     cluster.replica.wait_closed()
-    cluster.pending.set_primary(False)
+    cluster.own_events.set_primary(False)
     cluster.replica.accept()
     cluster.pending.add("db.sqlite3", 3)
     cluster.replica.transaction(3)
