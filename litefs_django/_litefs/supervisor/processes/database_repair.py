@@ -3,58 +3,50 @@
 from __future__ import annotations
 
 import logging
-import math
-import re
 import time
-from collections import deque
 from collections.abc import Callable
-from functools import partial
+from dataclasses import dataclass
+from enum import Enum, auto
 
-from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
+from litefs_django._litefs.supervisor.processes.damage_findings import DamageFindings
 from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
+from litefs_django._litefs.supervisor.processes.repair_obstacles import CurrentObstacle, ObstacleFinder
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import call_for_each
 
 logger = logging.getLogger(__name__)
 
 # Seconds.
 _INTERVAL = 1.0  # between two steps
 _BUSY_INTERVAL = 0.25  # the same while there is damage
-_ANSWER_TIMEOUT = 1.0
 _RETRY = 60.0  # until a LiteFS that has refused a database is started again: the error may have been temporary
-_PATIENCE = 3.0  # until the log says that the repair has to wait
-_PERIOD = 3600.0
 
-_MAX_ATTEMPTS = 10  # restarts of LiteFS and new copies within _PERIOD
 
-# LiteFS's log (store.go, openDatabases; db.go, Open and WriteSnapshotTo). A panic does not name the database.
-_OPENING = re.compile(rb'(?:wal-sync: [^"]*|open database\(\\?)"([^"\\/]+)\\?"')
-_REFUSED = b"open databases: open database("
-_PANIC = b"panic: "  # Go calls a lack of memory or threads a "fatal error"
-_IN_OPEN = b"litefs.(*DB).Open("
-_NO_DAMAGE = re.compile(
-    rb"no space left|quota exceeded|file too large|permission denied|not permitted|read-only file system|"
-    rb"too many open files|cannot allocate memory"
-)
-_SNAPSHOT_FAILED = b"snapshot checksum mismatch"
+class _Phase(Enum):
+    """The phases follow each other in a circle. Only one thread can end each, so they need no lock."""
 
-_RESTORE = "Restore the database. 'A database is damaged' in the documentation has the steps."
-_FIXED_PRIMARY = (
-    'This node is the fixed primary. Set LITEFS["PRIMARY"] to a replica that is not behind: "manage.py litefs_promote '
-    'NODE" lists the steps. This node then copies the database from there.'
-)
+    STARTED = auto()  # LiteFS may be running; the main loop ends this
+    PREPARING = auto()  # LiteFS does not run, so databases may be moved; the repair's thread ends this
+    READY = auto()  # LiteFS may start; the main loop ends this
+
+
+@dataclass(frozen=True, slots=True)
+class _State:
+    """`run` counts the starts of LiteFS. Only the phase READY has a `command`."""
+
+    phase: _Phase
+    run: int
+    command: Command | None = None
 
 
 class DatabaseRepair(Watch):
     """Decides when and how LiteFS starts. Its own thread does everything that can block.
 
     `report` returns the state of the mount of the running LiteFS. `restart` kills LiteFS, and `wake` wakes the main
-    loop. `starts` counts the starts of LiteFS.
+    loop.
     """
 
     name = "healing"
@@ -67,83 +59,67 @@ class DatabaseRepair(Watch):
         restart: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
-        self.starts = 0
-        self.is_copying = False  # True if the last LiteFS was started only to copy databases
-        self.snapshot_failed_at = -math.inf
         self._config = config
         self._report = report
         self._restart = restart
-        self._wake = wake
-        self._is_start_wanted = False  # while this is True and `_command` is None, LiteFS does not run
-        self._command: Command | None = None
-        self._restarted = 0  # the value of `starts` at the last call of `restart`
-        self._is_second_opinion_due = False
-        self._opening = ""  # the database that LiteFS has named last
-        self._has_panicked = False
-        self._refused = ""  # the database with which LiteFS does not start
-        self._refused_at = 0.0
-        self._found: dict[str, int] = {}  # damaged databases, each with the value of `starts` at its check
-        self._attempts: deque[float] = deque([-math.inf] * _MAX_ATTEMPTS, _MAX_ATTEMPTS)
-        self._obstacle: str | None = None
-        self._obstacle_since = 0.0
-        self._logged: str | None = None
+        self._wake_main_loop = wake
+        self._damaged = DamagedDirectory(config.data_path)
+        self._state = _State(_Phase.STARTED, run=0)
+        self.findings = DamageFindings()
+        # Only the repair's thread changes the rest.
+        self.is_copying = False  # True if the last LiteFS was started only to copy databases
+        self._obstacles = ObstacleFinder(config, self._damaged)
+        self._obstacle = CurrentObstacle()
+        self._killed_run = 0  # its mount may still seem to be up
+        self._has_restarted_for_damage = False
 
     # For the main loop.
 
     def prepare_start(self) -> bool:
         """Return True once LiteFS may start. Call this only while it does not run, and until `take_command`."""
-        if not self._is_start_wanted:
-            self._is_start_wanted = True
-            self._loop.wake()
-        return self._command is not None
+        if self._state.phase is _Phase.STARTED:
+            self._state = _State(_Phase.PREPARING, self.run)
+            self.wake()
+        return self._state.phase is _Phase.READY
+
+    def take_command(self) -> Command:
+        """Return the command with which LiteFS starts now."""
+        command = self._state.command
+        assert command is not None
+        self.findings.begin_log()
+        self._state = _State(_Phase.STARTED, self.run + 1)
+        return command
+
+    # For any thread.
+
+    @property
+    def run(self) -> int:
+        """The number of LiteFS's last start."""
+        return self._state.run
 
     @property
     def has_refused(self) -> bool:
         """True if LiteFS does not start because of a damaged database."""
-        return bool(self._refused)
-
-    def take_command(self) -> Command:
-        # Clear this flag first: while it is set and there is no command, the thread may move databases.
-        self._is_start_wanted = False
-        self._opening = ""
-        self._has_panicked = False
-        command = self._command
-        self._command = None
-        assert command is not None
-        self.starts += 1
-        return command
-
-    # For other threads.
-
-    def on_line(self, line: bytes) -> None:
-        if found := _OPENING.search(line):
-            self._opening = found[1].decode(errors="surrogateescape")
-        if line.startswith(_PANIC):
-            self._has_panicked = True
-        has_failed_to_open = _REFUSED in line or (self._has_panicked and _IN_OPEN in line)
-        if has_failed_to_open and self._opening and not _NO_DAMAGE.search(line):
-            self._refuse(self._opening, "LiteFS cannot open it")
-        elif _SNAPSHOT_FAILED in line:
-            self.snapshot_failed_at = time.monotonic()
-
-    def record_check(self, name: str, starts: int, *, is_damaged: bool) -> None:
-        """Record the result of a check, which began when `starts` had this value."""
-        if not is_damaged:
-            self._found.pop(name, None)
-        elif starts == self.starts and self._found.get(name) != starts:
-            logger.error("%s is damaged: its files do not match LiteFS's checksum", name)
-            self._found[name] = starts
-            self._loop.wake()
+        return self.findings.refusal is not None
 
     @property
     def is_damaged(self) -> bool:
         """True while this node does not have an undamaged copy of each database."""
-        return bool(self._damaged()) or self.is_copying
+        return bool(self.findings.damaged(self.run)) or self.is_copying
+
+    def record_check(self, name: str, run: int, *, is_damaged: bool) -> None:
+        """Record the result of a check that began in this run. A restart during the check can cause a mismatch."""
+        if not is_damaged:
+            self.findings.clear_mismatch(name)
+        elif run == self.run:
+            is_new = self.findings.record_mismatch(name, run)
+            if is_new:
+                self.wake()
 
     def problems(self) -> list[Problem]:
         """Return what litefs_status shows. The fix is a part of the message, as in the log."""
-        obstacle = self._obstacle
-        if names := " and ".join(self._damaged()):
+        obstacle = self._obstacle.text
+        if names := " and ".join(self.findings.damaged(self.run)):
             state = obstacle or "The node is replacing it."
             return [Rule.DATABASE_DAMAGED.problem(f"Its copy of {names} is damaged. {state}")]
         if self.is_copying:
@@ -151,146 +127,96 @@ class DatabaseRepair(Watch):
             return [Rule.DATABASE_DAMAGED.problem(f"It has put a damaged database aside. {state}")]
         return []
 
-    def _damaged(self) -> list[str]:
-        found = {name for name, starts in self._found.copy().items() if starts == self.starts}
-        if refused := self._refused:
-            found.add(refused)
-        return sorted(found)
-
-    def _refuse(self, name: str, reason: str) -> None:
-        if name != self._refused:
-            logger.error("%s is damaged: %s", name, reason)
-        # Set the time first: the thread reads it as soon as it sees the name.
-        self._refused_at = time.monotonic()
-        self._refused = name
-
-    # The thread.
-
-    @property
-    def _copies(self) -> DamagedDirectory:
-        return DamagedDirectory(self._config.data_path)
+    # The repair's thread. Each step returns the obstacle that makes it wait, or None.
 
     def check(self) -> None:
-        # Read this first: LiteFS may restart during the check.
-        starts = self.starts
-        if self._command is not None:
+        state = self._state
+        if state.phase is _Phase.READY:
             return
-        obstacle = self._prepare_start() if self._is_start_wanted else self._check_running(starts)
-        self._set_obstacle(obstacle)
-        self._loop.interval = _BUSY_INTERVAL if self.is_damaged and self._logged is None else _INTERVAL
+        obstacle = self._check_stopped() if state.phase is _Phase.PREPARING else self._check_running(state.run)
+        self._obstacle.update(obstacle)
+        is_busy = self.is_damaged and not self._obstacle.is_lasting
+        self._loop.interval = _BUSY_INTERVAL if is_busy else _INTERVAL
 
-    def _check_running(self, starts: int) -> str | None:
-        """Continue a repair while LiteFS runs. Return why that has to wait."""
-        report = self._report()
-        if not report.is_up or starts == self._restarted:
-            return self._obstacle if self.is_damaged else None
-        if self._is_second_opinion_due:
-            logger.info("LiteFS has repaired the database when it started")
-        self._refused = ""
-        self._is_second_opinion_due = False
-        if self.is_copying:
-            return self._finish_copy(report, starts)
-        if names := self._damaged():
-            return self._restart_replica(names[0], report, starts)
-        return None
-
-    def _prepare_start(self) -> str | None:
-        """Put damaged databases aside, and let LiteFS start. Return why that has to wait."""
-        obstacle = None
+    def _check_stopped(self) -> str | None:
+        """Put the databases aside with which LiteFS cannot start. Then let it start."""
         while True:
             invalid = find_invalid_header(self._config.data_path / "dbs")
-            name = invalid or self._refused
-            if not name:
-                break
             if invalid:
-                self._refuse(name, "its header is invalid")
-            if obstacle := self._find_obstacle(name):
+                self.findings.record_refusal(invalid, "its header is invalid")
+            name = invalid or self._refused_database()
+            if not name:
+                self._allow_start()
+                return None
+            if obstacle := self._obstacles.for_replacing(name):
                 # LiteFS must not start with an invalid header, because it would delete the database.
-                if invalid or time.monotonic() < self._refused_at + _RETRY:
-                    return obstacle
-                break
-            self._attempts.append(time.monotonic())
-            self._copies.put_aside(name)
-            logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._copies.directory)
-            self._refused = ""
-            self._is_second_opinion_due = False
-            self.is_copying = True
-        self.is_copying = exists(self._copies.marker)
-        self._command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
-        self._wake()
-        return obstacle
+                if not invalid and self._is_retry_due():
+                    self._allow_start()
+                return obstacle
+            self._put_aside(name)
 
-    def _restart_replica(self, name: str, report: MountReport, starts: int) -> str | None:
+    def _refused_database(self) -> str | None:
+        refusal = self.findings.refusal
+        return refusal.database if refusal else None
+
+    def _is_retry_due(self) -> bool:
+        refusal = self.findings.refusal
+        return refusal is not None and time.monotonic() >= refusal.at + _RETRY
+
+    def _put_aside(self, name: str) -> None:
+        self._obstacles.record_attempt()
+        self._damaged.put_aside(name)
+        logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._damaged.directory)
+        self.findings.clear_refusal()
+        self._has_restarted_for_damage = False
+        self.is_copying = True
+
+    def _allow_start(self) -> None:
+        # The marker outlasts a crash. A node that lacks a database must not become the primary.
+        self.is_copying = exists(self._damaged.marker)
+        command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
+        self._state = _State(_Phase.READY, self.run, command)
+        self._wake_main_loop()
+
+    def _check_running(self, run: int) -> str | None:
+        """Continue a repair while LiteFS runs."""
+        report = self._report()
+        if not report.is_up or run == self._killed_run:
+            return self._obstacle.text if self.is_damaged else None
+        # LiteFS mounts only after it has checked each database.
+        if self._has_restarted_for_damage:
+            logger.info("LiteFS has repaired the database when it started")
+        self.findings.clear_refusal()
+        self._has_restarted_for_damage = False
+        if self.is_copying:
+            return self._finish_copy(report, run)
+        if names := self.findings.damaged(self.run):
+            return self._restart_replica(names[0], report, run)
+        return None
+
+    def _restart_replica(self, name: str, report: MountReport, run: int) -> str | None:
         """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
         if report.is_primary:
-            if obstacle := self._as_only_primary():
-                return obstacle
-            return (
-                "No other node has taken over the primary role. "
-                f"Start a node that has an undamaged copy. If there is none: {_RESTORE}"
-            )
-        if obstacle := self._find_obstacle(name):
+            return self._obstacles.for_primary()
+        if obstacle := self._obstacles.for_replacing(name):
             return obstacle
-        if starts == self.starts and not self._report().is_primary:
+        # That search can take seconds, in which LiteFS may have restarted, or become the primary.
+        if run == self.run and not self._report().is_primary:
             logger.warning("restarting LiteFS to replace the damaged %s", name)
-            self._attempts.append(time.monotonic())
-            self._restarted = starts
-            self._is_second_opinion_due = True
-            self._restart()
+            self._obstacles.record_attempt()
+            self._has_restarted_for_damage = True
+            self._kill(run)
         return None
 
-    def _finish_copy(self, report: MountReport, starts: int) -> str | None:
+    def _finish_copy(self, report: MountReport, run: int) -> str | None:
         """Restart LiteFS as a node that can become the primary, once it has received all databases."""
         if not report.is_synced:
-            return self._find_obstacle(None)
-        self._copies.finish()
-        logger.info("copied the databases from the primary; you can delete %s", self._copies.directory)
-        self._restarted = starts
+            return self._obstacles.for_copying()
+        self._damaged.finish()
+        logger.info("copied the databases from the primary; you can delete %s", self._damaged.directory)
+        self._kill(run)
+        return None
+
+    def _kill(self, run: int) -> None:
+        self._killed_run = run
         self._restart()
-        return None
-
-    def _find_obstacle(self, name: str | None) -> str | None:
-        """Return why this database cannot be replaced now, and the fix. Without a name, only look for a primary."""
-        config = self._config
-        if obstacle := self._as_only_primary():
-            return obstacle
-        answers = call_for_each(config.others, partial(_is_whole_primary, config), 3 * _ANSWER_TIMEOUT)
-        if not any(answers.values()):
-            return (
-                "There is no primary with an undamaged copy. "
-                f"Start the other nodes, and run litefs_status there. If none can be the primary: {_RESTORE}"
-            )
-        if name is None:
-            return None
-        if missing := self._copies.missing_space(name):
-            return f"There is no space for a new copy. Free {math.ceil(missing / 1e6):,} MB in {config.data_path}."
-        if time.monotonic() < self._attempts[0] + _PERIOD:
-            return (
-                "The database was damaged too often within an hour. "
-                "Check the disk and the memory, and which programs write to DATA_PATH. Then restart litefs_run."
-            )
-        return None
-
-    def _as_only_primary(self) -> str | None:
-        """Return the obstacle if no other node can ever be the primary."""
-        if not self._config.others:
-            return f"No other node has a copy. {_RESTORE}"
-        return _FIXED_PRIMARY if self._config.primary == self._config.name else None
-
-    def _set_obstacle(self, obstacle: str | None) -> None:
-        if obstacle != self._obstacle:
-            self._obstacle = obstacle
-            self._obstacle_since = time.monotonic()
-        if obstacle is None:
-            self._logged = None
-        elif obstacle != self._logged and time.monotonic() > self._obstacle_since + _PATIENCE:
-            self._logged = obstacle
-            logger.error("cannot replace the damaged database: %s", obstacle)
-
-
-def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
-    info = config.peers.find_info(name, _ANSWER_TIMEOUT)
-    if info is None or not info.is_primary or read_cluster_id(config.data_path) not in (None, "", info.cluster_id):
-        return False
-    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else SupervisorStatus()
-    return not status.error and not status.damaged

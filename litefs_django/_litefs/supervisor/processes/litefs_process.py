@@ -267,7 +267,7 @@ class LiteFSProcess:
 
     def _check_line(self, line: bytes) -> None:
         """React to a line that LiteFS has logged. Called in the thread of the output."""
-        self.repair.on_line(line)
+        self.repair.findings.on_line(line)
         litefs = self._litefs
         # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.
         is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))

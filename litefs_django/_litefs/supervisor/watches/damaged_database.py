@@ -98,7 +98,7 @@ class DamageWatch(Watch):
         self._checked: dict[str, tuple[float, float]] = {}  # end and processor time of each database's last check
 
     def check(self) -> None:
-        is_urgent = time.monotonic() < self._repair.snapshot_failed_at + _MIN_PAUSE
+        is_urgent = time.monotonic() < self._repair.findings.snapshot_failed_at + _MIN_PAUSE
         factor = _URGENT_PAUSE_FACTOR if is_urgent else _PAUSE_FACTOR
         for name in self._config.databases:
             ended, duration = self._checked.setdefault(name, (time.monotonic(), 0.0))
@@ -108,14 +108,14 @@ class DamageWatch(Watch):
 
     def check_database(self, name: str) -> None:
         """Check a database now. Blocks."""
-        starts = self._repair.starts
+        run = self._repair.run
         began = time.thread_time()
         try:
             verdict = check(self._config.data_path / "dbs" / name, partial(self._read_position, name))
         finally:
             self._checked[name] = time.monotonic(), time.thread_time() - began
         if verdict is not Verdict.UNKNOWN:
-            self._repair.record_check(name, starts, is_damaged=verdict is Verdict.DAMAGED)
+            self._repair.record_check(name, run, is_damaged=verdict is Verdict.DAMAGED)
 
     def _read_position(self, name: str) -> Position | None:
         try:

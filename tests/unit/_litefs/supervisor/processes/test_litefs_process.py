@@ -26,7 +26,7 @@ class StuckProcess:
 def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) -> None:
     aborted: list[Path] = []
     monkeypatch.setattr(litefs_process, "abort", aborted.append)
-    config: Any = SimpleNamespace(mount_path=Path("/litefs"))
+    config: Any = SimpleNamespace(mount_path=Path("/litefs"), data_path=Path("/data"))
     unused: Any = None
     litefs = LiteFSProcess(config, unused, unused, unused, unused, unused)
     monkeypatch.setattr(litefs, "_node_file", SimpleNamespace(mark_mount_down=lambda: None))
@@ -53,8 +53,9 @@ def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) ->
 def test_recovery_error(
     monkeypatch: pytest.MonkeyPatch, logged: list[str], error: bytes, is_stopping: bool, is_killed: bool
 ) -> None:
+    config: Any = SimpleNamespace(data_path=Path("/data"))
     unused: Any = None
-    litefs = LiteFSProcess(unused, unused, unused, unused, unused, unused)
+    litefs = LiteFSProcess(config, unused, unused, unused, unused, unused)
     monkeypatch.setattr(litefs, "_litefs", SimpleNamespace(is_stopping=is_stopping))
     litefs._check_line(b'state change recovery error (replica): db "db.sqlite3": checkpoint: ' + error)
     assert litefs._was_killed is bool(logged) is is_killed
