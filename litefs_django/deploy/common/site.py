@@ -26,18 +26,14 @@ from litefs_django.deploy.errors import DeployError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Site:
-    """`project` is the directory of manage.py, and `environment` has the site's own variables.
+class SiteSettings:
+    """The values that a deploy takes from the site's settings, as the machines will load them.
 
-    `node_settings` are those that only a restart of litefs_run changes. `import_paths` and `media_root` are relative to
-    the deployed directory; `media_root` is "" if it is not in there. `not_uploads` are the prefixes in it that belong
-    to other storages. Their files may be private, and must not reach the default storage.
+    `node_settings` are those that only a restart of litefs_run changes. `media_root` is relative to the deployed
+    directory, or "" if it is not in there. `not_uploads` are the prefixes in it that belong to other storages. Their
+    files may be private, and must not reach the default storage.
     """
 
-    project: Path
-    deploy: DeploySettings
-    environment: Mapping[str, str]
-    import_paths: Sequence[str]
     node_settings: Mapping[str, str]
     run_path: str
     stop_timeout: int
@@ -52,6 +48,16 @@ class Site:
     has_database_cache: bool = False
     time_zone: str = ""
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site(SiteSettings):
+    """`project` is the directory of manage.py, and `environment` has the site's own variables."""
+
+    project: Path
+    deploy: DeploySettings
+    environment: Mapping[str, str]
+    import_paths: Sequence[str]  # relative to the deployed directory
 
     @property
     def schedule(self) -> dict[str, str]:

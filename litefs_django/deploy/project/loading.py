@@ -153,8 +153,8 @@ class Loader:
         online = replace(self._isolation(), has_online_settings=True)
         return replace(load(online), online_reason=offline.need_of_settings())
 
-    def describe(self, **arguments: object) -> dict[str, Any]:
-        """Load the whole site without LiteFS. Return the result of the task `describe`, and what was `refused`."""
+    def describe(self, **arguments: object) -> tuple[dict[str, Any], list[str]]:
+        """Load the whole site without LiteFS. Return the result of the task `describe`, and the reasons of refusals."""
         isolation = self._isolation()
         try:
             found = self._run(isolation, _CHECK_SETTINGS, ["litefs_deploy", "--task=describe"], arguments)
@@ -165,7 +165,7 @@ class Loader:
                     f'skip this code if "{layout.REHEARSAL}" is in os.environ.'
                 ) from error
             raise
-        return found | {"refused": [it.reason for it in isolation.refusals() if it.kind in ("service", "file")]}
+        return found, [it.reason for it in isolation.refusals() if it.kind in ("service", "file")]
 
     def find_pending(self, **arguments: object) -> dict[str, Any]:
         return self._run(self._isolation(), _CHECK_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)

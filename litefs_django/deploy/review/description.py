@@ -6,7 +6,7 @@ import json
 import math
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
@@ -40,19 +40,23 @@ from litefs_django.checks.other_packages import (
 )
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
-from litefs_django.deploy.common.site import check_texts
+from litefs_django.deploy.common.site import SiteSettings, check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.results import Description
 
 
 def describe(
     root: str, file: str, env_file: str, static_root: str | None, has_several_processes: bool = True
 ) -> dict[str, Any]:
-    """`root` is the deployed directory, `file` the deployment's settings file, and `static_root` the site's own."""
+    """Return the fields of a `Description`.
+
+    `root` is the deployed directory, `file` the deployment's settings file, and `static_root` the site's own.
+    """
     litefs = _online_settings()
     copy = Path(root)
-    checks = _system_checks(len(litefs.cluster.data_nodes) == 1, has_several_processes)
+    errors, warnings = _system_checks(len(litefs.cluster.data_nodes) == 1, has_several_processes)
     own: Any = settings
     deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
     storages = {place: Path(storage.location) for place, storage in (local_storages() | further_storages()).items()}
@@ -67,15 +71,18 @@ def describe(
         *mail_checks.check_alerts(litefs.alerts, deploy, file),
         *_check_records(deploy, file),
     ]
-    return checks | {
-        "site": _site_fields(litefs, copy) | {"not_uploads": _not_uploads([*storages.values(), *deploy.directories])},
-        "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
-        "storages": inside,
-        "foreign_storages": foreign,
-        "uncollected_files": app_checks.uncollected_files(copy, static_root or ""),
-        "modules": sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
-        "findings": [asdict(each) for each in findings],
-    }
+    description = Description(
+        site=_site_settings(litefs, copy, _not_uploads([*storages.values(), *deploy.directories])),
+        nodes={node.name: node.is_witness for node in litefs.cluster.nodes},
+        errors=errors,
+        warnings=warnings,
+        findings=findings,
+        storages=inside,
+        foreign_storages=foreign,
+        uncollected_files=app_checks.uncollected_files(copy, static_root or ""),
+        modules=sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
+    )
+    return asdict(description)
 
 
 def _online_settings() -> LiteFSSettings:
@@ -87,7 +94,8 @@ def _online_settings() -> LiteFSSettings:
     return litefs
 
 
-def _system_checks(has_one_node: bool, has_several_processes: bool) -> dict[str, Any]:
+def _system_checks(has_one_node: bool, has_several_processes: bool) -> tuple[list[str], list[str]]:
+    """Return the errors and the warnings."""
     # Since Django 6.1, the checks of models may connect to each database, which the isolation refuses for a server.
     engines = [str(each.get("ENGINE")) for each in settings.DATABASES.values()]
     has_server = not all(re.search("sqlite|spatialite|litefs", each) for each in engines)
@@ -95,7 +103,7 @@ def _system_checks(has_one_node: bool, has_several_processes: bool) -> dict[str,
     errors = [message for message in run() if message.is_serious()]
     warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
     warnings += cluster_warnings(has_one_node=has_one_node, has_several_processes=has_several_processes)
-    return {"errors": check_texts(errors), "warnings": check_texts(warnings)}
+    return check_texts(errors), check_texts(warnings)
 
 
 def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
@@ -108,28 +116,29 @@ def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list
     return warnings
 
 
-def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
+def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str]) -> SiteSettings:
     asgi = getattr(settings, "ASGI_APPLICATION", None)
     media = Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
     extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
     static_url = settings.STATIC_URL or ""
     # Caddy serves only a plain path: not another server's URL, and not the whole site.
     is_plain_path = re.fullmatch(r"(/[\w.~-]+)+/", static_url, re.ASCII)
-    return {
-        "node_settings": as_text(litefs) | mail_checks.alert_settings(litefs.alerts),
-        "run_path": str(litefs.run_path),
-        "stop_timeout": math.ceil(litefs.stop_timeout),
-        "extras": ["raft", *(name for name, is_used in extras.items() if is_used)],
-        "application": asgi or settings.WSGI_APPLICATION or "",
-        "is_asgi": bool(asgi),
-        "static_prefix": static_url if is_plain_path else "",
-        "readers": [node.name for node in litefs.cluster.data_nodes if not node.priority],
-        "has_database_cache": any(map(_is_database_cache, settings.CACHES.values())),
-        "time_zone": (settings.TIME_ZONE or "") if hasattr(settings, layout.SETTINGS_VERSION) else "",
-        "shared": {name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
-        "stores_uploads": app_checks.stores_uploads(),
-        "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
-    }
+    return SiteSettings(
+        node_settings=as_text(litefs) | mail_checks.alert_settings(litefs.alerts),
+        run_path=str(litefs.run_path),
+        stop_timeout=math.ceil(litefs.stop_timeout),
+        extras=["raft", *(name for name, is_used in extras.items() if is_used)],
+        application=asgi or settings.WSGI_APPLICATION or "",
+        is_asgi=bool(asgi),
+        static_prefix=static_url if is_plain_path else "",
+        readers=[node.name for node in litefs.cluster.data_nodes if not node.priority],
+        has_database_cache=any(map(_is_database_cache, settings.CACHES.values())),
+        time_zone=(settings.TIME_ZONE or "") if hasattr(settings, layout.SETTINGS_VERSION) else "",
+        shared={name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
+        stores_uploads=app_checks.stores_uploads(),
+        media_root=media.relative_to(copy).as_posix() if copy in media.parents else "",
+        not_uploads=not_uploads,
+    )
 
 
 def _is_database_cache(cache: dict[str, Any]) -> bool:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.json_records import field_values, from_json
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
@@ -21,6 +20,7 @@ from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review import file_checks
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.local_visit import Visited, visit_release
+from litefs_django.deploy.review.results import Description
 from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 
@@ -46,59 +46,83 @@ class ReleaseReview:
         self.secret_key: str | None = None
         self.findings: list[Finding] = []
         self.warnings: list[str] = []
+        self._description: Description | None = None  # stays None if the release does not load
+        self._visited = Visited()
+        self._lacking_packages: list[str] = []
 
     def run(self, refusals: Refusals, requirements: Requirements | None, *, has_several_processes: bool) -> None:
-        project = self._project
-        found: dict[str, Any] = {}
-        lacking: list[str] = []
-        visited = Visited()
-        env_file = project.deploy.env_file
+        """Run as many checks as possible, so that the owner learns of all problems at once."""
         with refusals.collecting():
             self._check_directories()
-        self.loader = loader = self._unpack()
+        self.loader = self._unpack()
         with refusals.collecting():
-            shipped = loader.load_settings(self._text)
-            self.secret_key = shipped.values.get("SECRET_KEY")
-            if lines := "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins):
-                fix = f"Let git ignore {env_file}, and add to {env_file}:{lines}"
-                refusals.add(f"The settings need more variables. {fix}")
-            checks = SettingsChecks(project, shipped, self._copy, self._environment)
-            self.findings += checks.run(base_module(self._text))
-            self.loader = loader = loader.for_settings(shipped)
-            visit = run_in_thread(lambda: visit_release(project, loader, shipped, self._temporary))
-            try:
-                found = self._describe(loader, shipped, has_several_processes)
-                if requirements is not None:  # uses the time while the visit still runs
-                    lacking = requirements.lacking(found["modules"])
-            finally:
-                visited = visit.result()
-        if found and not found["errors"]:  # otherwise, the visit has failed for the same reason
-            self.findings += visited.findings
-            self.warnings += [f"The visit on this computer is incomplete: {it}" for it in visited.obstacles[:1]]
-        for error in found.get("errors", ()):
-            refusals.add(f"{error}\n\tThe check ran with {project.file} and {env_file}.")
-        self._check_files(found, visited)
+            shipped = self._check_settings(refusals)
+            self._describe_and_visit(shipped, requirements, has_several_processes)
+        if self._description is not None:
+            self._report_errors_or_visit(self._description, refusals)
+        self._check_files()
         if requirements is not None:
-            self._check_requirements(requirements, lacking, refusals)
-        silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
+            self._check_requirements(requirements, refusals)
+        silenced = self._project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
 
-    def _check_files(self, found: Mapping[str, Any], visited: Visited) -> None:
+    def _check_settings(self, refusals: Refusals) -> LoadedSettings:
+        """Return the settings of the release. From now on, `loader` has all that they need."""
         project = self._project
-        storages = {place: Path(os.path.normpath(project.root / it)) for place, it in found.get("storages", {}).items()}
+        env_file = project.deploy.env_file
+        shipped = self.loader.load_settings(self._text)
+        self.secret_key = shipped.values.get("SECRET_KEY")
+        if lines := "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins):
+            fix = f"Let git ignore {env_file}, and add to {env_file}:{lines}"
+            refusals.add(f"The settings need more variables. {fix}")
+        checks = SettingsChecks(project, shipped, self._copy, self._environment)
+        self.findings += checks.run(base_module(self._text))
+        self.loader = self.loader.for_settings(shipped)
+        return shipped
+
+    def _describe_and_visit(
+        self, shipped: LoadedSettings, requirements: Requirements | None, has_several_processes: bool
+    ) -> None:
+        """Each of the two loads the whole site in a process of its own, so they run at the same time."""
+        visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._temporary))
+        try:
+            self._description = self._describe(shipped, has_several_processes)
+            if requirements is not None:  # uses the time while the visit still runs
+                self._lacking_packages = requirements.lacking(self._description.modules)
+        finally:
+            self._visited = visit.result()
+
+    def _report_errors_or_visit(self, description: Description, refusals: Refusals) -> None:
+        project = self._project
+        for error in description.errors:
+            refusals.add(f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}.")
+        if description.errors:  # the visit has failed for the same reason
+            return
+        self.findings += self._visited.findings
+        if self._visited.obstacles:
+            self.warnings.append(f"The visit on this computer is incomplete: {self._visited.obstacles[0]}")
+
+    def _check_files(self) -> None:
+        """Check the project's files, also if the release does not load: a missing file may be the cause."""
+        project = self._project
+        description = self._description
+        relative = description.storages if description else {}
+        foreign = description.foreign_storages if description else {}
+        uncollected = description.uncollected_files if description else ()
+        storages = {place: Path(os.path.normpath(project.root / path)) for place, path in relative.items()}
         self.findings += file_checks.check_left_out(project)
         self.findings += file_checks.check_written(project, storages)
         self.findings += file_checks.check_kept(project)
-        self.findings += file_checks.check_foreign_storages(project, found.get("foreign_storages", {}))
-        self.findings += file_checks.check_assets(project, found.get("uncollected_files", ()), visited.missing)
+        self.findings += file_checks.check_foreign_storages(project, foreign)
+        self.findings += file_checks.check_assets(project, uncollected, self._visited.missing)
 
-    def _check_requirements(self, requirements: Requirements, lacking: list[str], refusals: Refusals) -> None:
+    def _check_requirements(self, requirements: Requirements, refusals: Refusals) -> None:
         if self.site is not None:
             refusals.add(*requirements.conflicts(self.site.extras, is_asgi=self.site.is_asgi))
-        if lacking:
+        if self._lacking_packages:
             message = "The site uses packages that the machines would not get."
             hint = f"Add them to the dependencies for production ({requirements.source or 'requirements.txt'}):"
-            self.findings.append(Finding("E125", message, hint, lacking))
+            self.findings.append(Finding("E125", message, hint, self._lacking_packages))
         elif not requirements.source:
             message = "The project lists no dependencies, so the machines get only Django."
             self.findings.append(Finding("W113", message, "Write a requirements.txt."))
@@ -143,13 +167,13 @@ class ReleaseReview:
                 (self._copy / path.relative_to(project.root)).mkdir(parents=True, exist_ok=True)
         return loader.having(self._environment)
 
-    def _describe(self, loader: Loader, shipped: LoadedSettings, has_several_processes: bool) -> dict[str, Any]:
+    def _describe(self, shipped: LoadedSettings, has_several_processes: bool) -> Description:
         project = self._project
         deploy = project.deploy
         try:
             if shipped.error:
                 raise as_loading_error(shipped.error)
-            found = loader.describe(
+            result, refused = self.loader.describe(
                 root=self._copy,
                 file=project.file,
                 env_file=deploy.env_file,
@@ -163,22 +187,23 @@ class ReleaseReview:
                 f"{str(error).replace(f'{self._copy}/', '')}\nThe release has only the variables of {deploy.env_file}, "
                 f'and lacks the files that git ignores, unless LITEFS_DEPLOY["INCLUDE"] in {project.file} lists them.'
             ) from error
-        if found["nodes"] != {name: name in deploy.witnesses for name in deploy.machines}:
+        description = from_json(Description, result)
+        if description.nodes != {name: name in deploy.witnesses for name in deploy.machines}:
             raise DeployError('LITEFS["NODES"] must list the same machines and witnesses as LITEFS_DEPLOY.')
         self.site = Site(
             project=project.directory,
             deploy=deploy,
             environment=self._environment,
             import_paths=self._import_paths,
-            **found["site"],
+            **field_values(description.site),
         )
-        self.findings += [from_json(Finding, each) for each in found["findings"]]
-        self.warnings = [each.replace(f"{self._copy}/", "") for each in found["warnings"]]
+        self.findings += description.findings
+        self.warnings = [each.replace(f"{self._copy}/", "") for each in description.warnings]
         if reason := shipped.online_reason or project.loaded.online_reason:
             self.warnings.append(
                 f"The settings were loaded with the network and {deploy.env_file}. The site has failed without a "
                 f"network, and {reason}."
             )
-        if found["refused"]:
-            self.warnings.append(f"A part of the site's start was not tried here, because {found['refused'][0]}.")
-        return found
+        if refused:
+            self.warnings.append(f"A part of the site's start was not tried here, because {refused[0]}.")
+        return description
