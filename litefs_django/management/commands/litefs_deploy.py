@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from argparse import SUPPRESS
 from importlib import import_module
 from typing import Any
 
@@ -12,7 +13,7 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django.deploy.commands.arguments import Parser, choose_action
+from litefs_django.deploy.commands.arguments import DJANGO_OPTIONS, Parser, choose_action
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.layout import RESULT
 from litefs_django.management.base import LiteFSCommand, find_manage_py
@@ -27,12 +28,13 @@ _LOCAL_TASKS = {
 
 class Command(LiteFSCommand):
     help = "Deploys the site with ssh. The first time, name the domain and the machines."
+    suppressed_base_arguments = DJANGO_OPTIONS
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--task")
+        parser.add_argument("--task", help=SUPPRESS)
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        return Parser(super().create_parser(prog_name, subcommand, **kwargs))
+        return Parser(super().create_parser(prog_name, subcommand, add_help=False, **kwargs))
 
     def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
         if task is not None:

@@ -122,12 +122,11 @@ print(type(logging.root.handlers[0]).__name__)
     assert os.listdir(tmp_path) == ["own"]
 
 
-@covers("ArgumentParser._actions", "ArgumentParser._option_string_actions", "parser.error")
+@covers("ArgumentParser._actions", "parser.error")
 def test_a_parser_lists_its_options_and_calls_error() -> None:
     parser = ArgumentParser(add_help=False)
     action = parser.add_argument("--token")
     assert parser._actions == [action]
-    assert parser._option_string_actions == {"--token": action}
     with patch.object(parser, "error") as error:
         parser.parse_args(["--other"])
     error.assert_called_once()

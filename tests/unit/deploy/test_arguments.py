@@ -75,6 +75,20 @@ def test_bad_input(line: str, refusal: str) -> None:
         parse(line)
 
 
+def test_the_value_of_an_option_is_no_subcommand() -> None:
+    parser = Command().create_parser("", "litefs_deploy")
+    # --verbosity takes only numbers.
+    with_text = [each for each in parser._actions if each.nargs is None and each.type is None]
+    assert len(with_text) > 10
+    for action in with_text:
+        options = parser.parse_args([action.option_strings[0], "status"])
+        assert (getattr(options, action.dest), options.status) == ("status", False)
+
+
+def test_manage_passes_abbreviations_on() -> None:
+    assert parse("manage --d staging flush --no")[1]["manage"] == ["flush", "--no"]
+
+
 def test_a_false_value_is_no_option() -> None:
     assert parse("", status=True, dry_run=0)[0] == "--status"
 
