@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.system.json_records import from_json
@@ -29,6 +30,7 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import Requirements, own_pin
 
 MANIFEST = "release.json"
+_ID_LENGTH = 12  # hexadecimal digits
 _SCRIPTS = ("run", "start", "install", "build", "add-hosts")
 # Each node has a directory in the release, beside these entries of the archive and of machine.sh.
 RESERVED_NAMES = {*_SCRIPTS, "environment", "fingerprint", "format", "installed", "site", "static", "unused", "venv"}
@@ -83,6 +85,12 @@ class Release:
     @classmethod
     def parse(cls, manifest: bytes) -> Release:
         return from_json(cls, json.loads(manifest))
+
+
+class _Ids(NamedTuple):
+    release: str
+    venv: str
+    fingerprint: str
 
 
 class ReleaseBuilder:
@@ -154,22 +162,17 @@ class ReleaseBuilder:
     ) -> Release:
         """Write the archive. The id depends on `secret`, so it reveals nothing."""
         site = self.site
-        wheel = own_package.make_wheel()
-        environment = as_shell(site.environment)
         contents = {name: text.encode() for name, text in self.rendered.items()}
-        contents |= {"environment": environment.encode(), own_package.WHEEL_NAME: wheel}
-        code = digest(*((name, _is_executable(path), _file_digest(path)) for name, path in self.files.items()))
-        installed_code = code if self._requirements.uses_project_files else ""
-        venv = digest(wheel, self.rendered["install"], self._requirements.lines, requirements_time, installed_code)
-        units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
-        salt = hmac.digest(secret.encode(), b"release", "sha256")
+        contents["environment"] = as_shell(site.environment).encode()
+        contents[own_package.WHEEL_NAME] = own_package.make_wheel()
+        ids = self._compute_ids(contents, secret, requirements_time)
         root = self._requirements.root
         shipped = [root / name.removeprefix("site/") for name in self.files]
         commit = find_commit(root, [*shipped, *self.files.values()])
         release = Release(
-            id=digest(salt, code, contents, site.deploy, requirements_time),
-            venv=venv,
-            fingerprint=digest(salt, venv, units, site.node_settings, environment),
+            id=ids.release,
+            venv=ids.venv,
+            fingerprint=ids.fingerprint,
             nodes=sorted(site.deploy.machines),
             packages=[*site.deploy.packages, *self._requirements.packages],
             workers=[shlex.split(command) for command in site.deploy.workers],
@@ -198,6 +201,36 @@ class ReleaseBuilder:
         self._write_archive(archive, contents)
         return release
 
+    def _compute_ids(self, contents: Mapping[str, bytes], secret: str, requirements_time: str) -> _Ids:
+        """Each id includes the wheel, so another version of this package gives other ids anyway."""
+        # Without the salt, anyone who sees an id could test guesses of the site's secrets.
+        salt = hmac.digest(secret.encode(), b"release", "sha256").hex()
+        generated = {name: hashlib.sha256(data).hexdigest() for name, data in contents.items()}
+        code = {name: [_file_digest(path), _is_executable(path)] for name, path in self.files.items()}
+        units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
+        release = _id_of(
+            salt=salt,
+            code=code,
+            generated=generated,
+            deploy=asdict(self.site.deploy),
+            requirements_time=requirements_time,
+        )
+        venv = _id_of(
+            wheel=generated[own_package.WHEEL_NAME],
+            install=generated["install"],
+            requirements=generated["requirements.txt"],
+            requirements_time=requirements_time,
+            code=code if self._requirements.uses_project_files else None,
+        )
+        fingerprint = _id_of(
+            salt=salt,
+            venv=venv,
+            units=units,
+            node_settings=dict(self.site.node_settings),
+            environment=generated["environment"],
+        )
+        return _Ids(release, venv, fingerprint)
+
     def _write_archive(self, archive: Path, contents: Mapping[str, bytes]) -> None:
         with tarfile.open(archive, "w:gz", compresslevel=3) as tar:
             for name, data in contents.items():
@@ -218,13 +251,23 @@ def _unit(command: str) -> str:
     return f"litefs-site-scheduled-{digest(command)}"
 
 
-def digest(*values: object) -> str:
-    return hashlib.sha256(repr(values).encode()).hexdigest()[:12]
+def _id_of(**parts: object) -> str:
+    """Return a hash of these JSON values. The order of a dictionary counts, as it does for MACHINES."""
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:_ID_LENGTH]
 
 
-def _file_digest(path: Path) -> bytes:
+def digest(*texts: str | list[str]) -> str:
+    """Return a hash that each version must compute alike, so the encoding of the texts cannot change.
+
+    Machines store these in the names of their timers, for known warnings, and as the id of a release without some
+    machines. Another value would replace the timers, and an interrupted `remove` would install its release again.
+    """
+    return hashlib.sha256(repr(texts).encode()).hexdigest()[:_ID_LENGTH]
+
+
+def _file_digest(path: Path) -> str:
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _is_executable(path: Path) -> bool:

@@ -1,0 +1,71 @@
+"""The hashes by which a deploy decides what it installs and restarts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from litefs_django.deploy.common.configuration import DeploySettings
+from litefs_django.deploy.common.site import Site
+from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.release import Release, ReleaseBuilder, digest
+from litefs_django.deploy.packing.requirements import find_requirements
+
+DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"}, schedule={"clearsessions": "daily"})
+IDS = ("id", "venv", "fingerprint")
+
+
+def pack(project: Path, secret: str = "secret", requirements_time: str = "", **changes: Any) -> Release:
+    site = Site(
+        project=project,
+        deploy=DEPLOY,
+        environment={},
+        import_paths=[],
+        node_settings={},
+        run_path="/run/litefs-site",
+        stop_timeout=10,
+        extras=["raft"],
+        application="shop.wsgi.application",
+        is_asgi=False,
+        static_prefix="",
+        stores_uploads=False,
+        media_root="",
+        not_uploads=[],
+    )
+    builder = ReleaseBuilder(replace(site, **changes), find_requirements(project), {"manage.py": project / "manage.py"})
+    return builder.write(project / "release.tar.gz", secret, [], requirements_time)
+
+
+def changed(old: Release, new: Release) -> set[str]:
+    return {name for name in IDS if getattr(old, name) != getattr(new, name)}
+
+
+@pytest.fixture
+def first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Release:
+    monkeypatch.setattr(own_package, "make_wheel", lambda: b"a wheel")
+    (tmp_path / "manage.py").touch()
+    return pack(tmp_path)
+
+
+def test_each_id_follows_its_own_inputs(first: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert changed(first, pack(tmp_path)) == set()
+    assert changed(first, pack(tmp_path, deploy=replace(DEPLOY, dns_ttl=30))) == {"id"}
+    assert changed(first, pack(tmp_path, environment={"A": "1"})) == {"id", "fingerprint"}
+    assert changed(first, pack(tmp_path, secret="another")) == {"id", "fingerprint"}
+    assert changed(first, pack(tmp_path, requirements_time="now")) == set(IDS)
+    assert "fingerprint" in changed(first, pack(tmp_path, node_settings={"A": "1"}))
+    (tmp_path / "manage.py").chmod(0o755)
+    executable = pack(tmp_path)
+    assert changed(first, executable) == {"id"}
+    (tmp_path / "manage.py").write_text("pass")
+    assert changed(executable, pack(tmp_path)) == {"id"}
+    monkeypatch.setattr(own_package, "make_wheel", lambda: b"another wheel")
+    assert changed(first, pack(tmp_path)) == set(IDS)
+
+
+def test_stored_hashes_are_those_of_the_last_release(first: Release) -> None:
+    assert first.schedule == {"litefs-site-scheduled-7d804e1d120f": "clearsessions"}
+    assert digest("a", ["web1", "web2"]) == "07fc90d6d4d9"
