@@ -984,17 +984,21 @@ end_hold() { rm -f "$DEPLOY"/hold-*; }
 
 # The site's files (on_machine/site_files/DESIGN.md)
 
-# with_site_files PROGRAM FUNCTION ...
-with_site_files() {
-    local SITE_FILES=$1 archive
+# install_site_files < ZIP FILE
+install_site_files() {
+    local archive
+    write "$DEPLOY/site-files.pyz"
     # Without a list of its files, a release is compared with its archive. The site can read all its content anyway.
     for archive in "$SITE"/releases/*/archive.tar.gz; do
         [[ ! -e $archive || -e ${archive%/*}/files.json ]] || { chgrp litefs-site "$archive"; chmod 640 "$archive"; }
     done
-    "${@:2}"
 }
 
-site_files() { setpriv --reuid=litefs-site --regid=litefs-site --init-groups /usr/bin/python3 -ISc "$SITE_FILES" "$SITE" "$STATE" "$@"; }
+site_files() {
+    setpriv --reuid=litefs-site --regid=litefs-site --init-groups \
+        /usr/bin/python3 -IS "$DEPLOY/site-files.pyz" "$SITE" "$STATE" "$@"
+}
+
 link_shared() { ! grep -qsF '"shared": {"' "$SITE/releases/$1/release.json" || site_files link_shared "$1"; }
 link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.json" || site_files link "$1"; }
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.

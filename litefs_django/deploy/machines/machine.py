@@ -20,7 +20,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.on_machine import site_files
+from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import MANIFEST, Release
 
 RELEASES = "/srv/litefs-site/releases"
@@ -82,6 +82,7 @@ class Machine:
         self.facts = Facts()
         self._token = ""
         self._control_path = "none"
+        self._has_site_files = False
 
     def __str__(self) -> str:
         return f"{self.name} ({self.destination})"
@@ -126,6 +127,7 @@ class Machine:
                 raise self._as_error(process.wait(), errors, printed)
             printed += line
         self._token = token
+        self._has_site_files = False  # a reboot removes the program, and another deploy may have replaced it
         heartbeat = Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start()
         stack.callback(heartbeat.stop)
 
@@ -165,14 +167,21 @@ class Machine:
 
     def change_files(self, function: str, *arguments: str, data: bytes | Path = b"") -> str:
         """Like `change`, for a function that runs the program in on_machine/site_files/."""
-        return self.change("with_site_files", site_files.program(), function, *arguments, data=data)
+        self.install_site_files()
+        return self.change(function, *arguments, data=data)
+
+    def install_site_files(self) -> None:
+        """Give the machine this version of that program, once for each lock."""
+        if not self._has_site_files:
+            self.change("install_site_files", data=own_package.make_site_files())
+            self._has_site_files = True
 
     def download(self, output: IO[bytes], function: str, *arguments: str) -> None:
-        """Write the output of such a function, which changes nothing, to a file. A dead connection holds no lock.
+        """Write the output of a function that changes nothing to a file. A dead connection holds no lock.
 
         Raise Unreachable if the deploy has lost its lock during the transfer. Unlocking deletes the temporary files.
         """
-        self.call("with_site_files", site_files.program(), function, *arguments, output=output)
+        self.call(function, *arguments, output=output)
         self.change("true")
 
     def manage(self, *arguments: str, release: str = "") -> str:

@@ -7,6 +7,7 @@ import os
 import platform
 import sys
 import zipfile
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -39,10 +40,27 @@ def make_wheel() -> bytes:
     files[f"{info}/METADATA"] = fields.encode()
     files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
     files[f"{info}/RECORD"] = "".join(f"{name},,\n" for name in (*files, f"{info}/RECORD")).encode()
+    return _zip(files)
+
+
+def make_site_files() -> bytes:
+    """Return the package on_machine/site_files/ as a zip file that Python can run (see the module zipapp)."""
+    name = Path("litefs_django/deploy/on_machine/site_files")
+    source = PACKAGE.parent / name
+    files = {"__main__.py": (source / "__main__.py").read_bytes()}
+    # The real parent packages would import modules that the archive lacks.
+    for parent in name.parents[:-1]:
+        files[f"{parent}/__init__.py"] = b""
+    for path in sorted(source.glob("*.py")):
+        files[f"{name}/{path.name}"] = path.read_bytes()
+    return _zip(files)
+
+
+def _zip(files: Mapping[str, bytes]) -> bytes:
     data = io.BytesIO()
-    with zipfile.ZipFile(data, "w") as wheel:
+    with zipfile.ZipFile(data, "w") as archive:
         for name, content in files.items():
-            wheel.writestr(zipfile.ZipInfo(name), content)
+            archive.writestr(zipfile.ZipInfo(name), content)
     return data.getvalue()
 
 

@@ -83,6 +83,7 @@ def _import_uploads(cluster: Cluster, console: Console, release: Release, source
     primary = cluster.wait_for_primary()
     _share_ledger(cluster)
     for machine in sources:
+        machine.install_site_files()
         with tempfile.TemporaryDirectory() as directory:
             archive = Path(directory, "uploads.tar")
             with archive.open("wb") as file:

@@ -57,6 +57,7 @@ class Disk(Machine):
 
     def command(self, *remote: str, options: tuple[str, ...] = ()) -> list[str]:
         paths = {"SITE": self.root, "STATE": self.state, "RUN": self.root / "run", "PYTHON": _PYTHON}
+        paths["DEPLOY"] = self.root.with_name(f"{self.name}-deploy")
         variables = " ".join(f"{name}={shlex.quote(str(path))}" for name, path in paths.items())
         return ["bash", "-c", _READ_SCRIPT, f"{variables}{_STUBS}{self.limit}"]
 

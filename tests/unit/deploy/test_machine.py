@@ -175,6 +175,16 @@ def test_a_download_that_outlasts_the_lock_fails(machine: Machine, site: Path, l
         machine.download(Sleeping(), "send_copies", "new")
 
 
+def test_each_lock_installs_the_program_for_the_files(machine: Machine, site: Path, lock: ExitStack) -> None:
+    program = site.parent / "DEPLOY/site-files.pyz"
+    machine.change_files("true")
+    assert program.stat().st_mode & 0o777 == 0o644  # the site's user runs it
+    lock.close()
+    program.unlink()  # as a reboot does
+    machine.lock("another token", "someone", lock)
+    machine.change_files("test", "-e", str(program))
+
+
 def test_a_name_of_a_zone_that_is_not_installed_yet(site: Path, machine: Machine) -> None:
     require_program("systemd-analyze")
     write(site.parent, {"ZONES/tzdata.zi": "L Asia/Tokyo Old/Edo\n"})

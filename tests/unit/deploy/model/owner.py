@@ -25,7 +25,6 @@ from litefs_django.deploy.errors import DeployError, Refusals, Unreachable
 from litefs_django.deploy.machines import cluster, health, preflight
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.on_machine import site_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.management.commands import litefs_deploy
 from tests.unit.deploy.model.world import DOMAIN, MIGRATIONS, Died, Failed, Vanished, World, pack, settings_text
@@ -80,7 +79,7 @@ class Owner:
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
         monkeypatch.setattr(cluster, "wait", lambda futures: None)
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
-        monkeypatch.setattr(site_files, "program", lambda: "")
+        monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
         monkeypatch.setattr(preflight, "check_firewalls", lambda cluster: None)
         monkeypatch.setattr(preflight, "_check_domains", lambda cluster, warn: None)
         monkeypatch.setattr(Console, "step", lambda *arguments: nullcontext())

@@ -251,7 +251,7 @@ class World:
             self.call(name, function, (words[0], *words[2:]), data)
             return self.call(name, "facts", (), b"")
         if function == "locked" and not self.has_vanished:
-            words = words[3:] if words[1] == "with_site_files" else words[1:]
+            words = words[1:]
             self.point(name, words[-1] if words[0] == "run" and words[-1].startswith("--task") else words[0])
         if self.has_vanished:
             raise Vanished
