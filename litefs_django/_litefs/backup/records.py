@@ -17,9 +17,7 @@ SILENCE = 45.0  # seconds without a new mark after which the owner counts as gon
 _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
-# Format 2 accepts only a mark of version 1. It can continue history 0, and would move all others to `lost`.
-_FIRST_VERSION = 1
-_VERSION = 2
+_VERSION = 2  # of the mark; format 6 and older write 1 while the backup has only history 0
 
 
 class End(NamedTuple):
@@ -114,7 +112,7 @@ def read_mark(store: BackupStore) -> Mark | None:
 
 
 def write_mark(store: BackupStore, mark: Mark) -> None:
-    store.write_json(_MARK, {"version": _VERSION if mark.history else _FIRST_VERSION, **asdict(mark)})
+    store.write_json(_MARK, {"version": _VERSION, **asdict(mark)})
 
 
 def _as_tuples(end: Any, takeovers: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Backups in format 2, which the code of that release writes and reads here."""
+"""Backups in format 2, which the code of that release writes here."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def restore_all(store: BackupStore, states: dict[float, bytes], tmp_path: Path) 
 
 
 def test_each_second(released: Path, store: BackupStore, tmp_path: Path) -> None:
-    """Also during a snapshot, to which that release gives a later time. Both releases continue the other's backup."""
+    """Also during a snapshot, to which that release gives a later time. This code continues the backup."""
     disk = Transactions(tmp_path / "node/ltx")
     states = write(disk, range(20))
     store_with(released, store, disk, first=1, copied=4)
@@ -120,8 +120,6 @@ def test_each_second(released: Path, store: BackupStore, tmp_path: Path) -> None
     node.tick()
     node.stop()
     assert node.error is None
-    states |= write(disk, range(30, 40))
-    store_with(released, store, disk, first=15)
     assert restore_all(store, states, tmp_path) == states
     assert [(each.history.name, each.gaps) for each in overview(Catalog(store))] == [("0", [])]
 

@@ -27,7 +27,6 @@ def test_failover_without_a_loss(node: Node, restore: Restore, storage: MemorySt
     second = node.replica("second")
     assert_states(restore, states | second.write(3))
     assert (names(node), len(storage.paths("ltx/9"))) == (["0"], 1)
-    assert json.loads(storage.contents["litefs_django.json"])["version"] == 1  # earlier releases can continue it
     node.write()
     assert "second has taken over" in str(node.error)
 
