@@ -1,4 +1,4 @@
-"""Names on the machines. machine.sh and the templates use the same ones, and so does each format since 3."""
+"""Names on the machines. machine.sh and the templates use the same ones, and so does each machine format since 3."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ RESULT = "litefs_deploy result: "  # begins the line with the result of a task; 
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
 REHEARSAL = "LITEFS_REHEARSAL"  # set for the site's code in the checks and the rehearsal
-FORMAT = 11  # of the files on a machine (DESIGN.md)
-OLDEST_FORMAT = 10  # whose nodes can run beside those of this version
+MACHINE_FORMAT = 11  # the version of the files on a machine (DESIGN.md)
+OLDEST_MACHINE_FORMAT = 10  # whose nodes can run beside those of this version
 HOST_SUFFIX = ".litefs.internal"
 PUBLIC_PORT = 443
 RELAY_PORT = 20204

@@ -246,7 +246,7 @@ recent_log() {
 }
 
 # status ID: prints the JSON of this release's litefs_status. The node answers sooner, if it has the same settings,
-# secret and packages. Witnesses lack the socket, and so do format 9 and older.
+# secret and packages. Witnesses lack the socket, and so do machine format 9 and older.
 status() {
     local started answer
     started=$SITE/releases/$(link_name "$RUN/started")
@@ -404,7 +404,7 @@ install_time_zones() {
 copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec sed -i '' {} +; }
 
 # Requirements can have passwords, which also reach the virtual environments.
-# Format 6 and older let all users read both.
+# Machine format 6 and older let all users read both.
 protect_requirements() {
     local path paths=()
     for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
@@ -442,7 +442,7 @@ install_release() {
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
     chgrp litefs-site "$release/environment"
-    # Format 6 and older have left such links. An error in another release must not stop this one.
+    # Machine format 6 and older have left such links. An error in another release must not stop this one.
     copy_linked_static "$SITE"/releases/*/static 2> /dev/null || true
     protect_requirements
     chmod 750 "$release/site"
@@ -473,7 +473,8 @@ install_venv() {
     if grep -qs PIP_BUILD_CONSTRAINT "$1/install"; then
         quietly "$1/run" "$1/install" "$2"
     elif ! "$1/run" "$1/install" "$2" &> /dev/null < /dev/null; then
-        # A site's copy of the script of format 6 builds PySyncObj with the newest setuptools (see templates/install).
+        # A site's copy of the script of machine format 6 builds PySyncObj with the newest setuptools
+        # (see templates/install).
         write "$1/build-constraints.txt" <<< 'setuptools<78'
         quietly "$1/run" env PIP_{,BUILD_}CONSTRAINT="$1/build-constraints.txt" "$1/install" "$2"
     fi

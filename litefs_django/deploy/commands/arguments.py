@@ -226,7 +226,7 @@ def choose_action(options: Mapping[str, Any]) -> str:
         raise CommandError(f"{quoted(flags[0])} and {quoted(flags[1])} cannot be combined. Use one after the other.")
     action = flags[0] if flags else _DEPLOY
     for option in _OPTIONS:
-        # Scripts for format 6 may pass --replace-secrets with each flag.
+        # Scripts for machine format 6 may pass --replace-secrets with each flag.
         if option.is_given(options) and action not in option.actions and option.name != "--replace-secrets":
             raise CommandError(f"{option.name} is only for {' and '.join(map(quoted, option.actions))}.")
     return action

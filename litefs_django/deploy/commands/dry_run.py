@@ -159,8 +159,8 @@ def _read_state(primary: Machine) -> Any:
     current = primary.facts.current
     if not primary.facts.is_older(current, 11):
         return primary.ask_task(current, "read_state")
-    # Format 10 and older lack that task. A release that has served has applied all its migrations, and the restore
-    # itself notices a missing backup.
+    # Machine format 10 and older lack that task. A release that has served has applied all its migrations, and the
+    # restore itself notices a missing backup.
     applied = [name.split(".", 1) for name in primary.ask_task(current, "known_migrations")]
     (time_zone,) = read_settings(primary, current, "TIME_ZONE")
     return {"applied": {"": applied}, "has_backup": True, "time_zone": time_zone}

@@ -117,7 +117,7 @@ class Restore:
         if not fits:
             current = release
             release, previous = self._choose_for_older_data(current)
-            if found.get("can_try"):  # format 10 has no such task
+            if found.get("can_try"):  # machine format 10 has no such task
                 self._try_migrations(current, will_apply=release is current)
         console.note(IN_THE_DATA)
         is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
@@ -193,7 +193,8 @@ def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
     if not machine.facts.is_older(release, 11):
         return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
-    # Format 10 lacks that task. The check has the same exit code for any error, so the first command rules those out.
+    # Machine format 10 lacks that task. The check has the same exit code for any error, so the first command
+    # rules those out.
     machine.manage_on_copies(release, layout.RESTORED, "showmigrations")
     try:
         machine.manage_on_copies(release, layout.RESTORED, "litefs_migrate", "--check")

@@ -25,7 +25,7 @@ def describe_undo(primary: Machine, intent: Intent, options: Sequence[str]) -> s
     arguments = {"second": intent.undo_second, "databases": intent.databases, "timeout": _BACKUP_TIMEOUT}
     try:
         found = primary.ask_task(intent.target, "check_undo", **arguments)
-    except DeployError as error:  # also for format 10, which lacks the task
+    except DeployError as error:  # also for machine format 10, which lacks the task
         reason = str(error).splitlines()[-1]
         return f"Warning: the undo of this restore was not checked ({reason}). {copies} Or try: {command}"
     if found["error"]:

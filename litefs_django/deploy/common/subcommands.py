@@ -13,7 +13,8 @@ class Subcommand(NamedTuple):
     nargs: str | None = None
 
 
-# Each key is a flag, the only form in format 6 and older. It still works, and names the operation in a stored intent.
+# Each key is a flag, the only form in machine format 6 and older. It still works, and names the operation in a
+# stored intent.
 SUBCOMMANDS = {
     "--status": Subcommand("status", "Show the releases and the state of the nodes."),
     "--logs": Subcommand("logs", "Show the logs; in a terminal, until Ctrl-C."),

@@ -113,7 +113,7 @@ class Cluster:
 
     def is_too_old(self, release: str) -> bool:
         """Return True if this stored release cannot run beside this version."""
-        return any(machine.facts.is_older(release, layout.OLDEST_FORMAT) for machine in self.machines)
+        return any(machine.facts.is_older(release, layout.OLDEST_MACHINE_FORMAT) for machine in self.machines)
 
     def has_majority(self, machines: Iterable[Machine]) -> bool:
         """Return True if these machines include most of the voters. Before a status is read, all count as voters."""
@@ -184,7 +184,7 @@ class Cluster:
             return None
         last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
         if self.newest and self.newest.facts.generation > last.generation:
-            # Format 6 and older switch without storing an intent.
+            # Machine format 6 and older switch without storing an intent.
             return None
         return last
 
@@ -287,7 +287,7 @@ class Cluster:
         if "problems" in self.status:
             found = [from_json(Problem, each) for each in self.status["problems"]]
             return [problem for problem in found if problem.rule is not Rule.UNFINISHED]
-        # Format 3 reports only texts, without ids. So does `litefs_deploy status` if no node answers.
+        # Machine format 3 reports only texts, without ids. So does `litefs_deploy status` if no node answers.
         return [Problem(reason) for reason in self.status.get("reasons", ["No node is running."])]
 
     def list_problems(self, *more: str, without: Rule | None = None) -> str:

@@ -25,14 +25,14 @@ def read_variables(machine: Machine, release: str) -> dict[str, str]:
 
 def read_keys(machine: Machine, release: str) -> list[str]:
     """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load."""
-    if machine.facts.is_older(release, 11):  # format 10 and older lack the program
+    if machine.facts.is_older(release, 11):  # machine format 10 and older lack the program
         key, fallbacks = read_settings(machine, release, "SECRET_KEY", "SECRET_KEY_FALLBACKS")
         return [str(each) for each in (key, *fallbacks)]
     return list(read_result(_run_module(machine, release, "litefs_django.deploy.on_machine.secret_keys")))
 
 
 def read_settings(machine: Machine, release: str, *names: str) -> list[Any]:
-    """Return settings of a release of any format. Raise DeployError unless their values are literals."""
+    """Return settings of a release of any machine format. Raise DeployError unless their values are literals."""
     output = _run_module(machine, release, "django", "diffsettings", "--all")
     # A default value begins with ###.
     texts = dict(re.findall(r"(?m)^(?:### )?(\w+) = (.*)$", output))
@@ -68,10 +68,10 @@ class DeployedSecrets:
             variables=variables,
             generated_key=facts.secret_key,
             salt=facts.litefs_secret,
-            # Format 3 lacks these two keys.
+            # Machine format 3 lacks these two keys.
             replaced=fields.get("replaced_secrets", []),
             requirements_time=fields.get("requirements_time", ""),
-            # Format 6 and older lack this one.
+            # Machine format 6 and older lack this one.
             known_warnings=fields.get("known_warnings", ()),
             release=Release.parse(manifest.encode()),
         )

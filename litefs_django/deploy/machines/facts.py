@@ -55,13 +55,13 @@ class Facts:
     litefs: str = ""  # the paths of the installed programs
     stored: Sequence[str] = ()  # the releases whose archive it has
     releases: Sequence[str] = ()  # those of them that can run
-    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 for format 5 and older
+    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 for machine format 5 and older
     current: str = ""
     previous: str = ""
     last_served: str = ""  # the release that it had when it was pinned; "" unless it is pinned
     generation: int = 0  # of its last switch; 0 before the first one
     intent: Intent | None = None
-    keeps_files: bool = False  # False while format 3 has served last, which deletes the site's files
+    keeps_files: bool = False  # False while machine format 3 has served last, which deletes the site's files
 
     service: str = ""  # systemd's state of litefs_run
     started: str = ""  # the release of litefs_run, also after its end
@@ -81,7 +81,7 @@ class Facts:
         return cls(**values)  # type: ignore[arg-type]
 
     def is_older(self, release: str, format: int) -> bool:
-        """Return True if the machine has this release, and its format is lower than this one."""
+        """Return True if the machine has this release, and its machine format is lower than this one."""
         return release in self.formats and self.formats[release] < format
 
     @property
@@ -90,7 +90,7 @@ class Facts:
         releases = [self.current]
         if self.service not in ("inactive", "failed"):
             releases.append(self.started)
-        return any(self.is_older(release, layout.OLDEST_FORMAT) for release in releases)
+        return any(self.is_older(release, layout.OLDEST_MACHINE_FORMAT) for release in releases)
 
     @property
     def server_state(self) -> str:

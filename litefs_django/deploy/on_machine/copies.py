@@ -164,7 +164,7 @@ def restore_copies(moment: str) -> dict[str, object]:
             if doubt:
                 lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
     exact = parse_moment(moment).isoformat(" ")
-    # Without `keeps_ids`, the litefs_deploy of format 10 warns that ids may be used again.
+    # Without `keeps_ids`, the litefs_deploy of machine format 10 warns that ids may be used again.
     return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True, "can_try": True}
 
 

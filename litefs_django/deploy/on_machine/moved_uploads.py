@@ -134,7 +134,7 @@ def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
 
 
 def _name_on_disk(name: str) -> str:
-    """Format 5 and older store a name like "a//b" as it is. The view redirects its URL."""
+    """Machine format 7 and older store a name like "a//b" as it is. The view redirects its URL."""
     return re.sub("/+", "/", name)
 
 

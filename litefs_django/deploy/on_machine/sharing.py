@@ -19,7 +19,7 @@ def mount_shared(release: Path, run_path: Path, *, is_trial: bool = False) -> No
 
     A trial leaves out those that the running release keeps on this machine, because the deploy may still fail.
     """
-    shared = _read_manifest(release).get("shared", {})  # format 10 lacks the key
+    shared = _read_manifest(release).get("shared", {})  # machine format 10 lacks the key
     if is_trial and os.path.exists(layout.CURRENT):
         kept = _read_manifest(layout.CURRENT).get("directories", ())
         shared = {name: path for name, path in shared.items() if not any(_overlap(path, each) for each in kept)}

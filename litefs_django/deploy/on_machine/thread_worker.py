@@ -1,4 +1,4 @@
-"""The worker's name up to format 6, which a site's own copy of gunicorn.conf.py may still use."""
+"""The worker's name up to machine format 6, which a site's own copy of gunicorn.conf.py may still use."""
 
 from __future__ import annotations
 

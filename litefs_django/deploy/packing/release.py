@@ -68,7 +68,7 @@ class Release:
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
-    packed_at: int = 0  # a Unix time; format 8 and older store none
+    packed_at: int = 0  # a Unix time; machine format 8 and older store none
 
     @property
     def shares_uploads(self) -> bool:
@@ -196,7 +196,7 @@ class ReleaseBuilder:
             MANIFEST: json.dumps(asdict(release)).encode(),
             "fingerprint": release.fingerprint.encode(),
             "lease_ttl": site.node_settings.get('LITEFS["LEASE_TTL"]', "").encode(),
-            "format": str(layout.FORMAT).encode(),
+            "format": str(layout.MACHINE_FORMAT).encode(),
         } | contents
         self._write_archive(archive, contents)
         return release

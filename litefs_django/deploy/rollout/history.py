@@ -85,7 +85,7 @@ def _find_behind(cluster: Cluster, generation: int) -> list[Machine]:
 
 
 def _guess_intent(cluster: Cluster, facts: Facts) -> Intent:
-    """Derive an intent from the links, because format 6 and older store none."""
+    """Derive an intent from the links, because machine format 6 and older store none."""
     intent = Intent(generation=facts.generation, target=facts.current, previous=facts.previous, is_done=True)
     if facts.last_served not in ("", facts.current):  # a repair has stopped before its switch
         return replace(intent, generation=facts.generation + 1, last_good=facts.last_served, is_done=False)

@@ -14,7 +14,7 @@ from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.migrating import require_space
 
 AFTER_FAILURE = "If the new release has received uploads, they are missing until `move-uploads` succeeds."
-_SHARING_FORMAT = 11  # the first one whose litefs_run mounts shared directories
+_SHARING_MACHINE_FORMAT = 11  # the first one whose litefs_run mounts shared directories
 
 
 def hidden_directories(deployed: Release, release: Release) -> list[str]:
@@ -27,7 +27,9 @@ def hidden_directories(deployed: Release, release: Release) -> list[str]:
 
 def too_old_for_sharing(cluster: Cluster) -> list[Machine]:
     nodes = [machine for machine in cluster.running if not machine.is_witness]
-    return [each for each in nodes if each.facts.is_older(each.facts.started or each.facts.current, _SHARING_FORMAT)]
+    return [
+        each for each in nodes if each.facts.is_older(each.facts.started or each.facts.current, _SHARING_MACHINE_FORMAT)
+    ]
 
 
 def check_sharing(cluster: Cluster, console: Console, deployed: Release, release: Release, question: str) -> None:

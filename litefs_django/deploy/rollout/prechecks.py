@@ -110,7 +110,7 @@ class Clearance:
                 continue
             problem = f'LITEFS_DEPLOY["MACHINES"]: {machine.name!r} is also the name of a file in each release.'
             if machine.facts.current:
-                # Format 6 and older could deploy some of these names.
+                # Machine format 6 and older could deploy some of these names.
                 self._lasting.append(f"{problem} Add a machine with another name, and remove this one.")
             else:
                 self.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
@@ -217,7 +217,7 @@ class Clearance:
     def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
         stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
         self.warnings += [str(each) for each in findings if each not in stopping]
-        # The upgrade from format 3 must go through: until then, a deploy with that version deletes the site's files.
+        # The upgrade from machine format 3 must go through: until then, each deploy with it deletes the site's files.
         if any(each.facts.generation and not each.facts.keeps_files for each in self._cluster.machines):
             self._lasting += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
         elif stopping:

@@ -83,12 +83,12 @@ class InstalledRelease:
         self.site = path / "site"
         self.may_have_run = has_entry(path, "site") and not has_entry(path, "unused")
         self._kept = kept
-        # Format 3 writes no such list.
+        # Machine format 3 writes no such list.
         self._has_list = has_entry(path, "files.json")
 
     @cached_property
     def _manifest(self) -> dict[str, Any]:
-        """The content of release.json. That of format 3 lacks the keys below."""
+        """The content of release.json. That of machine format 3 lacks the keys below."""
         return dict(json.loads((self.path / "release.json").read_bytes()))
 
     @cached_property

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.install import binary
-from litefs_django.deploy.layout import FORMAT, HOST_SUFFIX, OLDEST_FORMAT, RESULT
+from litefs_django.deploy.layout import HOST_SUFFIX, MACHINE_FORMAT, OLDEST_MACHINE_FORMAT, RESULT
 from litefs_django.deploy.packing.release import Release
 
 DOMAIN = "site.test"
@@ -143,10 +143,10 @@ class World:
     # What the machines do by themselves
 
     def format(self, release: str) -> int:
-        return self.formats.get(code_of(release), FORMAT)
+        return self.formats.get(code_of(release), MACHINE_FORMAT)
 
     def is_too_old(self, release: str) -> bool:
-        return self.format(release) < OLDEST_FORMAT
+        return self.format(release) < OLDEST_MACHINE_FORMAT
 
     def runs(self, name: str) -> bool:
         return self.disks[name].is_on and bool(self.disks[name].started)
@@ -194,7 +194,7 @@ class World:
 
     def check_servers(self) -> None:
         for name, disk in self.disks.items():
-            if self.server(name) and self.is_too_old(disk.started) and self.format(disk.current) == FORMAT:
+            if self.server(name) and self.is_too_old(disk.started) and self.format(disk.current) == MACHINE_FORMAT:
                 self.wrongs.add("a release runs under a litefs_run that is too old")
         # A machine without a majority may serve, but only its own old copy of the data.
         for name in self.peers(self.primary) if self.primary else ():
@@ -422,10 +422,10 @@ class World:
     def check_run(self, name: str, release: str, task: str, *, uses_mount: bool) -> None:
         if release not in self.disks[name].releases:
             raise Failed(f"{release} is not installed")
-        if task == self.failing_task or (task in _NEW_TASKS and self.format(release) < FORMAT):
+        if task == self.failing_task or (task in _NEW_TASKS and self.format(release) < MACHINE_FORMAT):
             raise Failed(f"{task} fails")
         is_beside_old = self.runs(name) and self.is_too_old(self.disks[name].started)
-        if is_beside_old and self.format(release) == FORMAT and uses_mount:
+        if is_beside_old and self.format(release) == MACHINE_FORMAT and uses_mount:
             self.wrongs.add("a release opens the mount of a litefs_run that is too old")
 
     def run(self, name: str, release: str, command: list[str], data: bytes | Path) -> str:
