@@ -19,6 +19,7 @@ from django.core.checks import CheckMessage, Warning
 from django.utils.encoding import force_bytes
 
 from litefs_django import conf
+from litefs_django._litefs.config.plain_values import as_plain, find_texts
 from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
@@ -116,14 +117,8 @@ def _own_settings() -> dict[str, object]:
     return {name: getattr(settings, name) for name in sorted(set(own) - {"DATABASES", "LITEFS", "SECRET_KEY"})}
 
 
-def _texts(value: object) -> Iterator[str]:
-    if isinstance(value, str | Path):
-        yield str(value)
-    elif isinstance(value, Mapping):
-        yield from _texts(list(value.values()))
-    elif isinstance(value, list | tuple | set):
-        for each in value:
-            yield from _texts(each)
+def _texts(value: object) -> list[str]:
+    return [text for _, text in find_texts("", as_plain(value))]
 
 
 def _kind_of_data(path: Path) -> str:

@@ -7,7 +7,6 @@ import os
 import sys
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 from django.conf import global_settings, settings
 
 from litefs_django import conf
+from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT, further_storages, is_on_disk, local_storages
 from litefs_django.deploy import node_settings
@@ -164,16 +164,12 @@ def _is_shared(directory: Path) -> bool:
 
 
 def _current_settings() -> LoadedSettings:
-    def as_text(value: Any) -> str:
-        return os.fsdecode(value) if issubclass(type(value), os.PathLike) else f"<{type(value).__name__}>"
-
     values: dict[str, Any] = {"LITEFS": {}}
     own = vars(settings)["_wrapped"]  # it does not warn about deprecated settings
     for name in dir(own):
         if name.isupper() and own.is_overridden(name):
-            value = getattr(own, name, None)
-            with suppress(ValueError):  # it contains itself
-                values[name] = json.loads(json.dumps(value, skipkeys=True, default=as_text))
+            # Through JSON, like the settings that a Loader reads: keys become strings.
+            values[name] = json.loads(json.dumps(as_plain(getattr(own, name, None))))
     return LoadedSettings(
         values=values, base={}, variables=(), unset=(), files=(), with_debug=(), error="", stand_ins={}
     )

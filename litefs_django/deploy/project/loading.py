@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from litefs_django._litefs.config.plain_values import find_texts
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport
@@ -58,16 +59,7 @@ class LoadedSettings:
         """Yield each string and path, after its setting's name and its place, like HUEY["filename"]."""
         for name, value in self.values.items():
             if not name.startswith(("LITEFS", "_")):
-                yield from ((name, place, text) for place, text in _texts(name, value))
-
-
-def _texts(place: str, value: object) -> Iterator[tuple[str, str]]:
-    if isinstance(value, str):
-        yield place, value
-    elif isinstance(value, dict | list):
-        items = value.items() if isinstance(value, dict) else enumerate(value)
-        for key, each in items:
-            yield from _texts(f"{place}[{json.dumps(key)}]", each)
+                yield from ((name, place, text) for place, text in find_texts(name, value))
 
 
 def base_module(text: str) -> str:

@@ -13,30 +13,14 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
+from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.libraries import explaining_failure
 from litefs_django.deploy.isolation.rules import Isolation
 
-_MAX_DEPTH = 8
-
-
-def _plain(value: Any, depth: int = 0) -> Any:
-    """Return a value for JSON."""
-    kind = type(value)  # isinstance() would evaluate a lazy object
-    if value is None or issubclass(kind, str | int | float):
-        return value
-    if issubclass(kind, os.PathLike):
-        return os.fsdecode(value)
-    if issubclass(kind, Mapping) and depth < _MAX_DEPTH:
-        return {key: _plain(each, depth + 1) for key, each in value.items() if issubclass(type(key), str | int)}
-    if issubclass(kind, list | tuple | set | frozenset) and depth < _MAX_DEPTH:
-        items = [_plain(each, depth + 1) for each in value]
-        return items if issubclass(kind, list | tuple) else sorted(items, key=repr)
-    return f"<{kind.__name__}>"
-
 
 def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
-    return {name: _plain(value) for name, value in namespace.items() if name.isupper()}
+    return {name: as_plain(value) for name, value in namespace.items() if name.isupper()}
 
 
 def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
