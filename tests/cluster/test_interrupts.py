@@ -26,6 +26,7 @@ from tests.support.interrupts import Interrupter
 from tests.support.locks import assert_free, writer_lock
 from tests.support.machine import wait_until
 from tests.support.node import Node
+from tests.support.variants import slow
 
 pytestmark = [
     pytest.mark.django_db(databases=[]),
@@ -221,7 +222,7 @@ def interrupter(request: pytest.FixtureRequest, work: Work, monkeypatch: pytest.
     gc.collect()  # an interrupted `with` can leave a file open, whose warning would fail a later test
 
 
-@pytest.mark.parametrize("work", ON_PRIMARY)
+@pytest.mark.parametrize("work", [work if work in (returning, block) else slow(work) for work in ON_PRIMARY])
 def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) -> None:
     counters.open(counters.cluster.primary)
     value = 0

@@ -20,6 +20,8 @@ from tests.support.requirements import require
 from tests.unit.deploy.checkout import Checkout
 from tests.unit.deploy.oracle import Oracle
 
+pytestmark = pytest.mark.slow
+
 SITE = {
     "shop/settings.py": """
         MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"
@@ -81,7 +83,6 @@ def is_running(pid: str) -> bool:
     return os.path.exists(f"/proc/{pid}/exe")  # a zombie has none
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["wsgi", pytest.param("asgi", marks=pytest.mark.exhaustive)])
 def test_a_project_with_its_data(local: Local, server: str) -> None:
     require(libfuse_problem())
@@ -165,7 +166,6 @@ WITH_FILES = {
 }
 
 
-@pytest.mark.slow
 def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> None:
     require(libfuse_problem())
     with ExitStack() as stack:

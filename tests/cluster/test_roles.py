@@ -117,6 +117,7 @@ WRITES: list[Statement] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("here", "shown_by")
 def test_writes_follow_the_role(cluster: Cluster, django_connection: DjangoConnections) -> None:
     """Each kind of write has its own connection on each node, and is that connection's first write after a change."""

@@ -18,8 +18,10 @@ from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
-from tests.support.variants import exhaustive, slow
+from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
+
+pytestmark = pytest.mark.slow
 
 SITE = {"server": "gunicorn", "shares_media": True}
 
@@ -53,7 +55,6 @@ def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: Ma
     (node.media / "c").write_text("the directory is an ordinary one again")
 
 
-@pytest.mark.slow
 def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, **SITE).nodes
     (node.media / "a").write_text("kept")
@@ -64,7 +65,7 @@ def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
     node.wait_ready()
 
 
-@pytest.mark.parametrize("election", [slow("raft"), exhaustive("static"), exhaustive("consul")])
+@pytest.mark.parametrize("election", ["raft", exhaustive("static"), exhaustive("consul")])
 def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election: str) -> None:
     cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
     for node in cluster.nodes:
@@ -84,7 +85,6 @@ def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election:
     assert os.listdir(replica.media / "in git") == []
 
 
-@pytest.mark.slow
 def test_files_survive_the_primary_and_are_read_without_one(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(FORWARDING_TIMEOUT=10, **SITE)
     cluster.wait_voting()
@@ -108,7 +108,6 @@ def test_files_survive_the_primary_and_are_read_without_one(start_cluster: MakeC
     assert sorted(os.listdir(last.media)) == ["after", "before", "during"]
 
 
-@pytest.mark.slow
 def test_a_full_disk_leaves_nothing_behind(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, disks=128, **SITE).nodes
     with pytest.raises(OSError, match="No space left"):
@@ -119,7 +118,6 @@ def test_a_full_disk_leaves_nothing_behind(start_cluster: MakeCluster) -> None:
     assert Visitor().write(node).status == 200
 
 
-@pytest.mark.slow
 def test_the_backup_has_rows_and_files_of_one_moment(start_cluster: MakeCluster, tmp_path: Path) -> None:
     (tmp_path / "backup").mkdir()
     cluster = start_cluster(1, BACKUP=f"file://{tmp_path}/backup", django={"PAGES": "all"}, **SITE)

@@ -135,6 +135,7 @@ def test_other_handles_neither_hide_nor_publish_a_change(nodes: Cluster) -> None
         assert seen(nodes, "a").count(b"") == 2
 
 
+@pytest.mark.slow
 def test_lookups_lose_no_write(nodes: Cluster) -> None:
     path = nodes.primary.media / "a"
     path.touch()

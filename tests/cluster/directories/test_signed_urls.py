@@ -10,6 +10,8 @@ from litefs_django.deploy.node_settings import MEDIA, SHARED_STORAGE
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
+pytestmark = pytest.mark.slow
+
 DEPLOYED = {
     "PAGES": "all",
     "ALLOWED_HOSTS": ["*"],

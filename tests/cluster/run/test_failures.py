@@ -61,6 +61,7 @@ def test_vacuum_without_django(node: Node) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_statement_that_hangs_on_a_killed_litefs_does_not_block_others(running: Node) -> None:
     """The test itself holds the locks, as a COMMIT that hangs."""
     paths = [writer_lock_path(running.run_path, DATABASE), commit_lock_path(running.run_path, DATABASE)]
@@ -92,6 +93,7 @@ def test_unmount_under_writers(node: Node) -> None:
     assert written <= set(node.tags())
 
 
+@pytest.mark.slow
 def test_supervisor_killed(node: Node) -> None:
     """No process is left, and the next start removes the dead mount."""
     node.start_and_wait("--on-primary", "sleep 1000")

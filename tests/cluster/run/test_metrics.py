@@ -10,6 +10,8 @@ from tests.support.metrics import WITH_METRICS, Samples, samples
 from tests.support.node import Node
 from tests.support.visitor import Visit, Visitor
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def nodes(shared_cluster: MakeCluster) -> list[Node]:

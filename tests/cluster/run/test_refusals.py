@@ -75,6 +75,7 @@ def test_invalid_on_primary_command(node: Node, line: str) -> None:
     assert "--on-primary" in refusal(node, "--on-primary", line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
 def test_wrong_permissions(node: Node, key: str) -> None:
     path = Path(node.litefs[key])

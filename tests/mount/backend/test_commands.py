@@ -12,6 +12,8 @@ from tests.support.connections import run_python
 from tests.support.plain import select
 from tests.support.requirements import require_program
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = """
 import io, json, os
 from pathlib import Path
@@ -121,7 +123,6 @@ sys.exit(runner.run_tests(["on_the_mount"]))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [1, 2])
 def test_test_databases_on_the_mount(shared_pair: Cluster, tmp_path: Path, parallel: int) -> None:
     node = shared_pair.primary
@@ -159,7 +160,6 @@ assert connection.connection.find_queue is None  # the connection of a group wou
 """
 
 
-@pytest.mark.slow
 def test_a_backend_that_extends_this_one(pair: Cluster, tmp_path: Path) -> None:
     for node in pair.nodes:
         node.django["DATABASE"] = {"ENGINE": "tests.support.project.extended_backend"}

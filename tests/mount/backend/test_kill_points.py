@@ -74,7 +74,7 @@ def agreed_content(pair: Cluster) -> dict[str, object]:
     ("work", "before", "holder_closes", "step"),
     [
         pytest.param("commit", "", False, 1, id="small commit"),
-        pytest.param("commit", _CHECKPOINT, False, 1, id="first commit after a checkpoint"),
+        pytest.param("commit", _CHECKPOINT, False, 1, id="first commit after a checkpoint", marks=_SLOW),
         pytest.param("commit", "", True, 3, id="the other process closes the database"),
         pytest.param("open_commit_close", "", False, 13, id="opening and closing", marks=_SLOW),
         pytest.param("checkpoint", "", False, 13, id="checkpoint", marks=_SLOW),

@@ -14,6 +14,8 @@ from tests.support.connections import DjangoConnections
 from tests.support.library import AUTHORS
 from tests.support.reads import QUERIES, rows_of, write_row
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", [kind for kind in WRITES if kind != "atomic_that_goes_on_reading"])
 def test_a_write_is_done(connection: DatabaseWrapper, kind: str) -> None:

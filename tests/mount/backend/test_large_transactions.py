@@ -17,6 +17,8 @@ from tests.support.library import raw
 from tests.support.plain import select
 from tests.support.project.models import Author, Tag
 
+pytestmark = pytest.mark.slow
+
 # Inserts 1 MB. With `last` NULL, the last row fails.
 INSERT = (
     "INSERT INTO cluster_tag (name) WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 1000) "

@@ -19,6 +19,8 @@ from tests.support.machine import fill_disk, free_ports, small_disk, suspend, wa
 from tests.support.node import Node
 from tests.support.plain import make_file, write
 
+pytestmark = pytest.mark.slow
+
 
 def test_before_a_node_has_ever_run(tmp_path: Path) -> None:
     node = Cluster(tmp_path / "new", 2, bare=True).nodes[0]
@@ -106,7 +108,6 @@ def test_a_node_that_is_down(trio: Cluster) -> None:
     assert [level(found, name) for name in ("node1", "node2")] == ["ok", "ok"]
 
 
-@pytest.mark.slow
 def test_a_primary_that_is_down(trio: Cluster) -> None:
     primary = trio.nodes[0]
     primary.kill()
@@ -120,7 +121,6 @@ def test_a_primary_that_is_down(trio: Cluster) -> None:
     assert of(found, "cluster")["message"] == "No node is primary."
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 2], ids=["primary", "replica"])
 def test_a_litefs_that_is_stopped(trio: Cluster, index: int) -> None:
     node = trio.nodes[index]
@@ -139,7 +139,6 @@ def test_a_litefs_that_is_stopped(trio: Cluster, index: int) -> None:
     wait_until(lambda: not errors_in(check(node)[1]), "it goes on")
 
 
-@pytest.mark.slow
 def test_checks_do_not_wait_for_a_stopped_litefs(trio: Cluster) -> None:
     node = trio.nodes[1]
     with node.paused("litefs"):
@@ -157,7 +156,6 @@ def test_another_cluster(trio: Cluster, tmp_path: Path) -> None:
         assert errors[1] == "More than one node is primary: node1, node3."
 
 
-@pytest.mark.slow
 def test_the_data_of_another_cluster(trio: Cluster) -> None:
     """Before such a node is started."""
     node = trio.nodes[2]
@@ -190,7 +188,6 @@ def test_a_port_that_another_program_has(trio: Cluster) -> None:
     )
 
 
-@pytest.mark.slow
 def test_a_port_that_another_litefs_has(trio: Cluster) -> None:
     node, other = trio.nodes[1], trio.nodes[2]
     node.stop()
@@ -202,7 +199,6 @@ def test_a_port_that_another_litefs_has(trio: Cluster) -> None:
     assert f"another process ({other.pid}, litefs" in error["message"]
 
 
-@pytest.mark.slow
 def test_a_port_whose_process_is_another_user_s(trio: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The process id is hidden, which a test as root must fake. litefs_check asks LiteFS itself instead."""
     monkeypatch.setattr(listening, "_listening_process", lambda port: None)
@@ -219,7 +215,6 @@ def test_a_port_whose_process_is_another_user_s(trio: Cluster, monkeypatch: pyte
     assert str(listening.find_listener(node.settings)).startswith(said)
 
 
-@pytest.mark.slow
 def test_settings_changed_after_the_start(trio: Cluster) -> None:
     node = trio.nodes[1]
     nodes = {**node.litefs["NODES"], "node2": {"ADDRESS": "127.0.0.2", "HTTP_PORT": node.http_port}}
@@ -228,7 +223,6 @@ def test_settings_changed_after_the_start(trio: Cluster) -> None:
     assert "LiteFS is running, but does not listen on 127.0.0.2" in of(found, "port")["message"]
 
 
-@pytest.mark.slow
 def test_disk_space(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "nodes", 1, bare=True)
     (node,) = cluster.nodes

@@ -28,6 +28,8 @@ from tests.support.node import DATABASE, Node
 from tests.support.plain import damage_index, make_file, names_in, select, write
 from tests.support.variants import exhaustive
 
+pytestmark = pytest.mark.slow
+
 
 def files(directory: Path) -> list[str]:
     return sorted(os.listdir(directory))
@@ -77,7 +79,6 @@ def test_by_file_name_with_verbosity_0(filled: Cluster, out: Path) -> None:
     assert names_in(out / "copy") == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_the_printed_position_is_the_copy_s(filled: Cluster, out: Path, load: Load) -> None:
     """Four processes write one name per transaction, so that the number of names shows the position."""
     write(filled.primary, "CREATE TABLE cluster_author (id INTEGER PRIMARY KEY, name)")
@@ -93,7 +94,6 @@ def test_the_printed_position_is_the_copy_s(filled: Cluster, out: Path, load: Lo
         assert len(select(file, "SELECT name FROM cluster_author")) == int(txid, 16) - position.txid > 0
 
 
-@pytest.mark.slow
 def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connection: DjangoConnections) -> None:
     """Each step of the copy waits until the replica has another transaction, at the start and the end of the file."""
     grow(filled, 3_000_000)
@@ -113,7 +113,6 @@ def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connecti
     assert set(names_in(file)) >= set(steps)
 
 
-@pytest.mark.slow
 def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_connection: DjangoConnections) -> None:
     """Its file can contain uncommitted pages, so the copy needs a read transaction."""
     make_file(pair.primary.database(), "a", before="PRAGMA journal_mode = DELETE")
@@ -160,7 +159,6 @@ def refused(node: Node, file: Path, reason: str) -> None:
     assert (files(file.parent) if file.parent.is_dir() else None) == there
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner")
 @pytest.mark.parametrize("name", ["planted", "planted/precious", "mine"])
 def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
@@ -174,7 +172,6 @@ def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
     assert (out / "elsewhere" / "precious").read_text() == "precious"
 
 
-@pytest.mark.slow
 def test_invalid_targets(filled: Cluster, out: Path) -> None:
     node = filled.primary
     refused(node, node.mount / "copy", 'is in LITEFS["MOUNT_PATH"]')
@@ -193,7 +190,6 @@ def test_a_damaged_database(filled: Cluster, out: Path) -> None:
     )
 
 
-@pytest.mark.slow
 def test_no_room(filled: Cluster, out: Path) -> None:
     """A limit on the size of files stands for a full disk: SQLite gets the same kind of error."""
     grow(filled, 3_000_000)
@@ -206,7 +202,6 @@ def test_no_room(filled: Cluster, out: Path) -> None:
     assert files(out) == ["copy"]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
     grow(filled, 3_000_000)
@@ -221,7 +216,6 @@ def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
         assert names_in(file) == ["a", "b"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
 def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     grow(filled, 25_000_000)
@@ -243,7 +237,6 @@ def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     assert files(out) == ["copy"]
 
 
-@pytest.mark.slow
 def test_litefs_dies(filled: Cluster, out: Path) -> None:
     grow(filled, 25_000_000)
     node, file = filled.replica, out / "copy"
@@ -256,7 +249,6 @@ def test_litefs_dies(filled: Cluster, out: Path) -> None:
     assert files(out) == []
 
 
-@pytest.mark.slow
 def test_two_exports_to_one_file(filled: Cluster, out: Path) -> None:
     with AtomicFile(out / "copy"):
         refused(filled.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")

@@ -15,6 +15,8 @@ from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 from tests.support.plain import make_file, names_in, names_on, select
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 from django.core.files.base import ContentFile
 from django.core.management import call_command

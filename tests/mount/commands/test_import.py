@@ -25,6 +25,8 @@ from tests.support.node import DATABASE, Node
 from tests.support.plain import damage_index, make_file, names_everywhere, names_in, names_on, select, write
 from tests.support.variants import exhaustive
 
+pytestmark = pytest.mark.slow
+
 # Takes half a second or more to import.
 LARGE = 20_000_000
 
@@ -183,7 +185,6 @@ KINDS: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 def test_kinds_of_files(filled: Cluster, tmp_path: Path, make: Callable[[Path], object]) -> None:
     """The copy of each is converted for LiteFS, and the file is not changed."""
@@ -288,7 +289,6 @@ def test_no_litefs(filled: Cluster, plain: Path) -> None:
     assert list(node.mount.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_data_path_that_cannot_be_written(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     (node.data / "replaced").write_text("in the way")
@@ -296,7 +296,6 @@ def test_data_path_that_cannot_be_written(filled: Cluster, plain: Path) -> None:
     assert f"{node.data / 'replaced'} cannot be created (File exists)" in error
 
 
-@pytest.mark.slow
 def test_during_another_write(filled: Cluster, plain: Path) -> None:
     """A program without the backend has an open transaction."""
     with closing(sqlite3.connect(filled.primary.database(), isolation_level=None)) as connection:
@@ -327,7 +326,6 @@ def test_no_room(on_a_small_disk: Cluster, tmp_path: Path) -> None:
     assert (node.position(), kept(node)) == (position, [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("left", [0, 500_000], ids=["nothing can be kept", "what is kept finds room"])
 def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: Cluster, tmp_path: Path, left: int) -> None:
     """The disk fills up while the command waits for an answer."""
@@ -349,7 +347,6 @@ def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: Cluster, tmp_pa
     assert names_everywhere(filled) == ["new"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
 def test_interrupted(filled: Cluster, tmp_path: Path, number: int) -> None:
     """The signal comes while the new content is being written to the WAL."""
@@ -415,7 +412,6 @@ except CommandError as error:
 """
 
 
-@pytest.mark.slow
 def test_litefs_dies_before_the_first_write(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     code = LITEFS_DIES_BEFORE_THE_FIRST_WRITE.format(pid=node.pid, mount=str(node.mount), file=str(plain))
@@ -444,7 +440,6 @@ except CommandError as error:
 """
 
 
-@pytest.mark.slow
 def test_litefs_dies_after_the_commit(filled: Cluster, plain: Path) -> None:
     said = run_python(filled.primary, LITEFS_ENDS.format(file=str(plain)))
     (copy,) = kept(filled.primary)
@@ -453,7 +448,6 @@ def test_litefs_dies_after_the_commit(filled: Cluster, plain: Path) -> None:
     assert names_on(filled.primary) == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_no_acknowledged_write_is_lost(filled: Cluster, tmp_path: Path, load: Load) -> None:
     """Three imports run while three processes write. Each acknowledged write is in the database or in a copy."""
     node = filled.primary
@@ -474,7 +468,6 @@ def test_no_acknowledged_write_is_lost(filled: Cluster, tmp_path: Path, load: Lo
     assert names_everywhere(filled) == ["file2"]
 
 
-@pytest.mark.slow
 def test_a_smaller_database(pair: Cluster, tmp_path: Path) -> None:
     """LiteFS stops replicating a database that shrinks."""
     primary = pair.primary
@@ -484,7 +477,6 @@ def test_a_smaller_database(pair: Cluster, tmp_path: Path) -> None:
     assert names_everywhere(pair) == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_a_database_with_auto_vacuum(pair: Cluster, tmp_path: Path) -> None:
     """It would shrink when rows are deleted."""
     primary = pair.primary

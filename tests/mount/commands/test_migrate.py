@@ -17,7 +17,6 @@ from tests.support.machine import wait_until
 from tests.support.migrations import AFTER_COMMIT, BROKEN, NOT_ATOMIC, REPEATABLE, SLOW, project
 from tests.support.node import Node
 from tests.support.plain import select, tables, write
-from tests.support.variants import slow
 
 MISSING = "database 'default' (db.sqlite3) does not exist on this node yet."
 MIGRATE_PRIMARY = "Migrate the primary (node1) with this release."
@@ -43,6 +42,7 @@ def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
     assert succeed(other, "litefs_migrate", "-v", "0") == ""
 
 
+@pytest.mark.slow
 def test_a_replica_gives_up_after_the_timeout(bare_cluster: Cluster) -> None:
     replica = bare_cluster.nodes[1]
     error = fail(replica, "litefs_migrate", "--timeout", "1")
@@ -65,6 +65,7 @@ call_command("litefs_migrate", stdout=sys.stdout)
 """
 
 
+@pytest.mark.slow
 def test_a_replica_waits_for_hours(bare_cluster: Cluster) -> None:
     """A replica that gave up would stop voting, and the primary could lose its role during a long migration."""
     primary, replica = bare_cluster.nodes[:2]
@@ -151,6 +152,7 @@ def failure_of(node: Node) -> str:
     return errors
 
 
+@pytest.mark.slow
 def test_a_migration_that_fails(bare_cluster: Cluster, tmp_path: Path) -> None:
     """Nodes that wait for it fail, too. Once the cause is fixed, it continues with the operation that failed."""
     primary, replica = bare_cluster.nodes[:2]
@@ -193,6 +195,7 @@ def test_two_at_once(node: Node, tmp_path: Path, migration: str) -> None:
             assert "No migrations to apply." in said
 
 
+@pytest.mark.slow
 def test_litefs_is_killed_during_a_migration(node: Node, tmp_path: Path) -> None:
     """The current migration is rolled back. When LiteFS is back, it runs again."""
     node.environment |= project(tmp_path, SLOW)
@@ -207,6 +210,7 @@ def test_litefs_is_killed_during_a_migration(node: Node, tmp_path: Path) -> None
     assert {"made", "auth_user"} <= tables(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("migration", [REPEATABLE, AFTER_COMMIT], ids=["repeatable", "after commit"])
 def test_the_next_run_continues(node: Node, tmp_path: Path, migration: str) -> None:
     """The command is killed when a part of the migration is committed."""
@@ -219,6 +223,7 @@ def test_the_next_run_continues(node: Node, tmp_path: Path, migration: str) -> N
     assert any(name.startswith("made_x_") for name in tables(node)), "the index is missing"
 
 
+@pytest.mark.slow
 def test_a_kill_during_the_sites_code(node: Node, tmp_path: Path) -> None:
     """Without a transaction, only a person can tell what the code has changed."""
     node.environment |= project(tmp_path, NOT_ATOMIC)
@@ -232,6 +237,7 @@ def test_a_kill_during_the_sites_code(node: Node, tmp_path: Path) -> None:
     assert not (tmp_path / "changes" / "begun").exists()
 
 
+@pytest.mark.slow
 def test_the_task_unapply(pair: Cluster, tmp_path: Path) -> None:
     """It runs only on the primary, and keeps the first copy."""
     primary, copies = pair.primary, tmp_path / "copies"
@@ -266,7 +272,8 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.parametrize("method", ["execute", slow("executescript")])
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["execute", "executescript"])
 def test_a_second_database_repeats_no_change(node: Node, tmp_path: Path, method: str) -> None:
     node.django["SECOND_DATABASE"] = True
     node.environment |= project(tmp_path, SECOND_RUN % method)
@@ -295,6 +302,7 @@ class Command(migrate.Command):
     assert "['CreateModel', 'RunPython']" in output
 
 
+@pytest.mark.slow
 def test_schema_changes_without_a_state_are_rolled_back(node: Node, tmp_path: Path) -> None:
     """Otherwise the next run would fail with "table already exists"."""
     migration = """
@@ -325,6 +333,7 @@ class Migration(migrations.Migration):
 CHANGED_FIELD = 'AlterField("Note", "other", models.TextField(null=True))'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "init_command", "keeps_old_pages"),
     [
@@ -347,6 +356,7 @@ def test_old_pages_of_a_table(
         assert (connection.serialize().count(b"markxxx") > 1500) == keeps_old_pages
 
 
+@pytest.mark.slow
 def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
     """After one, SQLite before 3.50.2 would keep all changed pages in memory."""
     check = "migrations.RunPython(lambda apps, editor: print('savepoints:', editor.connection.savepoint_ids))"
@@ -354,6 +364,7 @@ def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
     assert "savepoints: []" in node.succeed("litefs_migrate")
 
 
+@pytest.mark.slow
 def test_an_error_after_the_commit(node: Node, tmp_path: Path) -> None:
     node.environment |= project(tmp_path, AFTER_COMMIT.replace("stop(apps, schema_editor))", "1 / 0)"))
     assert "It was applied, and the error came after its commit." in node.run_command("litefs_migrate").stdout
@@ -370,14 +381,15 @@ class Migration(migrations.Migration):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statements", "code", "saved"),
     [
         ("FILL % 'second'", 0, {"first", "second"}),
-        slow("'COMMIT', 'BEGIN', FILL % 'second', 'NONSENSE'", 1, {"first"}),
-        slow("'SAVEPOINT a', FILL % 'second', 'ROLLBACK TO a'", 0, {"first"}),
-        slow("'ROLLBACK', FILL % 'second', 'NONSENSE'", 1, {"second"}),
-        slow("'NONSENSE'", 1, set()),
+        ("'COMMIT', 'BEGIN', FILL % 'second', 'NONSENSE'", 1, {"first"}),
+        ("'SAVEPOINT a', FILL % 'second', 'ROLLBACK TO a'", 0, {"first"}),
+        ("'ROLLBACK', FILL % 'second', 'NONSENSE'", 1, {"second"}),
+        ("'NONSENSE'", 1, set()),
         ("'SELECT die()'", -9, set()),
     ],
 )

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.cluster import Cluster
 from tests.support.commands import fail, run, succeed
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import wait_until
+
+pytestmark = pytest.mark.slow
 
 CREATE = "litefs_on_primary", "createsuperuser", "--noinput", "--username=bob", "--email=bob@example.com"
 

@@ -16,6 +16,8 @@ from tests.support.commands import fail, run, succeed
 from tests.support.connections import DjangoConnections
 from tests.support.node import Node
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = "--settings=tests.mount.commands.own_sql_settings"
 SCHEMA = """
 CREATE TABLE person (
@@ -41,7 +43,6 @@ def make_file(path: Path, schema: str = SCHEMA) -> Path:
     return path
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["", "writes", "fails"])
 def test_backup_and_restore(pair: Cluster, tmp_path: Path, receiver: str) -> None:
     """A receiver that writes must not wait for the writes that the commands block."""

@@ -18,7 +18,9 @@ from tests.support.connections import run_python
 from tests.support.fixtures import StartPython
 from tests.support.node import DATABASE
 from tests.support.plain import make_file, names_everywhere, names_in, select, write
-from tests.support.variants import exhaustive, slow
+from tests.support.variants import exhaustive
+
+pytestmark = pytest.mark.slow
 
 SIZE = 19_520_000  # makes a file of 20.0 MB
 DYING = """
@@ -97,7 +99,6 @@ def test_all_nodes_shrink_and_go_on(hollow: Cluster) -> None:
     assert names_everywhere(hollow) == ["a", "b", "c"]
 
 
-@pytest.mark.slow
 def test_a_process_that_writes_much_before_and_after(hollow: Cluster) -> None:
     assert run_python(hollow.primary, LARGE_WRITES, timeout=100).count("has shrunk") == 2
     assert names_everywhere(hollow) == ["a", "b"]
@@ -107,8 +108,8 @@ def test_a_process_that_writes_much_before_and_after(hollow: Cluster) -> None:
     ("step", "kills_litefs"),
     [
         ("command._empty_wal", False),
-        slow("command.LiteFSClient.unlock_database", True),
-        slow("command.LiteFSClient.apply_transaction", True),
+        ("command.LiteFSClient.unlock_database", True),
+        ("command.LiteFSClient.apply_transaction", True),
         exhaustive("command.LiteFSClient.apply_transaction", False),
         exhaustive("command.WalBuffer.close", False),
         exhaustive("command._empty_wal", True),
@@ -137,13 +138,11 @@ def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, k
     assert list(node.data.glob("replaced/*")) == []
 
 
-@pytest.mark.slow
 def test_a_write_of_another_program_is_kept(hollow: Cluster) -> None:
     assert "dbshell has written meanwhile" in run_python(hollow.primary, OTHER_PROGRAM)
     assert names_everywhere(hollow) == ["a", "b", "c"]
 
 
-@pytest.mark.slow
 def test_an_import_says_that_the_size_stays(hollow: Cluster, tmp_path: Path) -> None:
     said = succeed(hollow.primary, "litefs_import", "default", make_file(tmp_path / "small", "c"), "--noinput")
     assert said.endswith("The database keeps its size of 20.0 MB. litefs_shrink makes it smaller.\n")

@@ -16,6 +16,8 @@ from tests.support.commands import run
 from tests.support.node import DATABASE, Node
 from tests.support.plain import make_file, names_everywhere, names_on, write
 
+pytestmark = pytest.mark.slow
+
 PAGES = 2000
 
 # A small cache and small steps stand for a large file. `action` runs in the middle of the step `moment`.
@@ -98,7 +100,6 @@ def test_the_pages_reach_all_nodes_in_few_requests(pair: Cluster, other: sqlite3
     assert_continues(pair, "new")
 
 
-@pytest.mark.slow
 def test_the_copy_of_a_large_wal_needs_room(pair: Cluster, other: sqlite3.Connection) -> None:
     node = pair.primary
     other.executescript("PRAGMA wal_autocheckpoint = 0; CREATE TABLE b AS SELECT 0 AS x")
@@ -112,7 +113,6 @@ def test_the_copy_of_a_large_wal_needs_room(pair: Cluster, other: sqlite3.Connec
     assert import_file(node, before=before) == (0, "")
 
 
-@pytest.mark.slow
 def test_with_another_connection_in_the_process(pair: Cluster, other: sqlite3.Connection) -> None:
     node = pair.primary
     writes = count_wal_writes(node)
@@ -123,7 +123,6 @@ def test_with_another_connection_in_the_process(pair: Cluster, other: sqlite3.Co
 
 
 @pytest.mark.parametrize("is_new_log", [False, True], ids=["same log", "new log"])
-@pytest.mark.slow
 def test_interrupts_leave_the_old_content(pair: Cluster, other: sqlite3.Connection, is_new_log: bool) -> None:
     node = pair.primary
     for moment in ("Importing", "Writing"):
@@ -137,7 +136,6 @@ def test_interrupts_leave_the_old_content(pair: Cluster, other: sqlite3.Connecti
     assert_continues(pair, "old")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["Importing", "Writing"])
 def test_litefs_dies(pair: Cluster, other: sqlite3.Connection, moment: str) -> None:
     node = pair.primary

@@ -59,6 +59,7 @@ def messages() -> list[str]:
     return [message for id, message in findings() if not id]
 
 
+@pytest.mark.slow
 def test_before_and_after_the_settings(project: Path, configure: Configure) -> None:
     """It needs neither LITEFS nor a cluster."""
     assert [id for id, _ in findings()] == ["W001"]
@@ -75,6 +76,7 @@ def test_what_the_system_checks_know(project: Path, settings: Settings) -> None:
     assert [id for id, _ in findings()] == ["W001", "W005", "W004", "W006"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["{}", "sqlite:///{}", "db+sqlite:///{}"])
 def test_other_sqlite_files(project: Path, settings: Settings, form: str) -> None:
     """A copy beside the database is not in use."""
@@ -115,6 +117,7 @@ def test_unusual_settings(project: Path, settings: Settings, configure: Configur
     assert "and also 'backups'" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("file", "kind"), [("_MAIN_12.toc", "Whoosh"), (".managed.json", "Tantivy")])
 def test_search_indexes(project: Path, settings: Settings, file: str, kind: str) -> None:
     """The names of the files that Whoosh 2.7.5 and Tantivy 0.27 create."""
@@ -131,6 +134,7 @@ def test_search_indexes(project: Path, settings: Settings, file: str, kind: str)
     assert messages() == [f"INDEX_DIR: {finding}"]
 
 
+@pytest.mark.slow
 def test_directories_beside_the_database(project: Path, settings: Settings, configure: Configure) -> None:
     """The site writes them by path. Beside its code, they could be anything."""
     for name in ("assets", "media", "empty"):

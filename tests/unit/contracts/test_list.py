@@ -50,6 +50,7 @@ def unlisted(module: Module, package: list[Module]) -> list[str]:
     return names + [name for name in patches(module) if not any(f".{each}".endswith(f".{name}") for each in LISTED)]
 
 
+@pytest.mark.slow
 def test_the_list_is_complete(sources: dict[Path, str]) -> None:
     require(libfuse_problem())  # the search imports mfusepy
     modules = {path: Module(source) for path, source in sources.items()}

@@ -87,6 +87,7 @@ print(User.objects.count(), connection.is_on_litefs)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["db.sqlite3", "/nonexistent/litefs/db.sqlite3"])
 def test_with_enabled_false_the_file_lies_beside_the_project(tmp_path: Path, name: str) -> None:
     run(tmp_path, "migrate", "--verbosity=0", litefs=DISABLED, name=name)
@@ -119,6 +120,7 @@ LITEFS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("litefs", [DISABLED, LITEFS], ids=["disabled", "enabled, and nothing mounted"])
 @pytest.mark.parametrize("parallel", [1, 2])
 def test_in_memory_test_databases_need_no_litefs(tmp_path: Path, litefs: dict[str, object], parallel: int) -> None:

@@ -74,6 +74,7 @@ def received() -> Iterator[tuple[str, list[str]]]:
         yield server.url, requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -121,6 +122,7 @@ django.core.management.call_command("testserver", "fixture", verbosity=0)
 """
 
 
+@pytest.mark.slow
 def test_only_a_runner_that_runs_disables_litefs() -> None:
     """The process inherits the variables of this pytest, too."""
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.unit.settings"}

@@ -42,6 +42,7 @@ def test_without_a_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert find_commit(tmp_path, []) == Commit()
 
 
+@pytest.mark.slow
 def test_a_commit_of_the_same_files_is_the_same_release(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
     checkout.deploy(*FIRST)

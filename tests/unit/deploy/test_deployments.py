@@ -35,6 +35,7 @@ def test_staging(checkout: Checkout) -> None:
     assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
 
 
+@pytest.mark.slow
 def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'STAGE = os.environ.get("SHOP_ENV")'})
     assert checkout.deploy(*FIRST).has_begun
@@ -59,6 +60,7 @@ def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> Non
     assert checkout.deploy("--deployment=staging").has_begun
 
 
+@pytest.mark.slow
 def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from litefs_django.deploy import layout
 from tests.unit.deploy.checkout import FIRST, Checkout
 
@@ -14,6 +16,7 @@ MIGRATION = """
 """
 
 
+@pytest.mark.slow
 def test_the_release_is_compared_with_the_applied_migrations(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     checkout.pretend_deployed()

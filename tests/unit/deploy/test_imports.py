@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 _RUN_TASK = """
 import gc, sys
 from django.conf import settings
@@ -18,6 +20,7 @@ print(*sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_a_task_and_a_server_import_neither_the_deploy_nor_raft() -> None:
     modules = subprocess.check_output([sys.executable, "-c", _RUN_TASK], input="{}", text=True).split()
     assert "litefs_django.deploy.on_machine.tasks" in modules

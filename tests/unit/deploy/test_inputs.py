@@ -95,6 +95,7 @@ def test_line_that_dotenv_libraries_read_differently(tmp_path: Path, value: str)
     assert warnings == [str(raised.value)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0") | st.sampled_from("'\"$`\\\n")), min_size=20)
 )

@@ -99,6 +99,7 @@ def test_the_hints_can_be_pasted_in_their_order(tmp_path: Path, own: dict[str, A
     assert pasted["LITEFS_DEPLOY"] == expected
 
 
+@pytest.mark.slow
 def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
     checkout.add({"shop/settings.py": 'LITEFS_DEPLOY = {"WORKERS": ["python work.py"]}'})

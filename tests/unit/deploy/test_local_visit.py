@@ -20,6 +20,7 @@ def add_page(checkout: Checkout, *lines: str) -> None:
     checkout.add({"shop/urls.py": f'html = ""\n{view}urlpatterns += [path("", index)]'})
 
 
+@pytest.mark.slow
 def test_an_admin_that_fails_and_a_missing_script(checkout: Checkout) -> None:
     add_page(checkout, """html = '<script src="/static/bundle.js"></script><img src="/static/no.png">'""")
     checkout.add({"shop/admin.py": "from django.contrib import admin\nadmin.site.get_app_list = lambda request: 1 / 0"})
@@ -103,6 +104,7 @@ def test_a_build_is_left_to_the_machines(checkout: Checkout) -> None:
     assert "may need the result of 'python manage.py compilescss'" in checkout.deploy().stdout
 
 
+@pytest.mark.slow
 def test_a_migration_that_would_repeat_only_with_rows(checkout: Checkout) -> None:
     migration = """
         from django.db import migrations, models

@@ -116,6 +116,7 @@ def test_no_step_gets_half_of_its_input(machine: Machine, site: Path) -> None:
     assert (upload.returncode, sorted(path.name for path in site.iterdir())) == (255, ["current", "generation"])
 
 
+@pytest.mark.slow
 def test_a_change_of_the_data_outlives_its_connection(machine: Machine, site: Path, lock: ExitStack) -> None:
     script = f"touch {site}/begun; until [ -e {site}/go ]; do sleep 0.01; done; echo text; echo more >&2"
     with start(machine, "change_data", "old", "", "2", "sh", "-c", script) as change:

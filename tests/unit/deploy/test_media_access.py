@@ -111,12 +111,14 @@ def test_the_hints_for_other_storages_change_no_url(checkout: Checkout) -> None:
         assert checkout.printed_on_machine(START + code) == f"{urls} {statuses} 404"
 
 
+@pytest.mark.slow
 def test_the_line_for_photologue(checkout: Checkout) -> None:
     configure(checkout)
     checkout.add({"photologue/__init__.py": "", SETTINGS: 'INSTALLED_APPS += ["photologue"]'})
     assert '["PUBLIC_UPLOADS"] = ["photologue/photos/cache/"]' in checkout.deploy("--dry-run").stdout
 
 
+@pytest.mark.slow
 @both_places
 def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) -> None:
     configure(checkout, uploads)
@@ -152,6 +154,7 @@ def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) ->
     assert lines[5].endswith('"editor/2026/"] 200 403 200')
 
 
+@pytest.mark.slow
 @both_places
 def test_public_uploads_that_need_a_login(checkout: Checkout, uploads: str) -> None:
     configure(checkout, uploads)

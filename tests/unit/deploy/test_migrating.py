@@ -73,6 +73,7 @@ def test_the_release_that_unapplies_must_have_the_later_migrations() -> None:
         rollback._find_way_back(primary.task, ["good"], [], "old")
 
 
+@pytest.mark.slow
 def test_the_start_of_the_site_includes_waiting() -> None:
     """A busy machine delays a process without giving it processor time."""
     code = "import time; time.sleep(1); from litefs_django.deploy.on_machine import rehearsal as it; "

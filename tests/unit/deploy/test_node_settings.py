@@ -53,6 +53,7 @@ def test_values_of_the_site_and_of_the_machines_are_merged(configured: Any, monk
     assert (found["LITEFS_YML"], found["DRAIN_TIME"]) == ({"log": {}, "lease": {"candidate": False}}, 5)
 
 
+@pytest.mark.slow
 def test_a_new_file(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": OWN})
     result = checkout.deploy(*FIRST)

@@ -90,6 +90,7 @@ def test_machines_leave_a_release(tmp_path: Path) -> None:
         copy_without_machines(tmp_path / "old.tar", tmp_path / "new.tar", ["web22"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "refusal"),
     [

@@ -29,6 +29,7 @@ INSPECT = """
 """
 
 
+@pytest.mark.slow
 def test_migrations_that_the_checkout_lacks(tmp_path: Path) -> None:
     site = MigratingSite(tmp_path)
     site.write("shop.0001", ITEM)
@@ -47,6 +48,7 @@ def test_migrations_that_the_checkout_lacks(tmp_path: Path) -> None:
     assert ended.stdout == "['blog.0001', 'shop.0004'] ['blog'] ['shop.0004_other'] ['shop_item.stars'] None\n"
 
 
+@pytest.mark.slow
 def test_a_squashed_migration_hides_no_later_one(tmp_path: Path) -> None:
     site = MigratingSite(tmp_path)
     site.write("shop.0001", ITEM)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 CODE = """
@@ -31,6 +33,7 @@ CODE = """
 """
 
 
+@pytest.mark.slow
 def test_statements(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     # On LiteFS, the backend ignores this while it opens a connection.

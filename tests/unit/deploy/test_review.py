@@ -38,6 +38,7 @@ GET_UPLOADS = """
 """
 
 
+@pytest.mark.slow
 def test_production_settings_with_their_variables(checkout: Checkout) -> None:
     settings = """
         DEBUG = bool(int(os.environ.get("SHOP_DEBUG", "1")))
@@ -66,6 +67,7 @@ def test_pythonpath_of_the_environment_file_adds_to_the_projects(checkout: Check
     assert result.has_begun, result.refusal
 
 
+@pytest.mark.slow
 def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     online = f"""
         from .settings import *

@@ -31,6 +31,7 @@ def run_with_settings(directory: Path, settings: str, words: Sequence[str]) -> s
     return ended.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("earlier", "returning"),
     [

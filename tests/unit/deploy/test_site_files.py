@@ -22,6 +22,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
         yield Disk(tmp_path / "web1", Path(state))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 def test_written_files_are_reported_and_rescued(disk: Disk, is_old: bool) -> None:
     site = disk.install("a", {"count": "0"}, build="touch built.mo ../static/built.css")
@@ -46,6 +47,7 @@ def test_written_files_are_reported_and_rescued(disk: Disk, is_old: bool) -> Non
     assert os.listdir(disk.root / "releases") == ["b"]
 
 
+@pytest.mark.slow
 def test_installing_again(disk: Disk) -> None:
     for text in "12":
         write(disk.install("a"), {"note": text})
@@ -55,6 +57,7 @@ def test_installing_again(disk: Disk) -> None:
     assert read(disk.state / "rescued") == {"a/site/note": "1", "a.2/site/note": "2"}
 
 
+@pytest.mark.slow
 def test_old_release_that_was_removed_in_part(disk: Disk) -> None:
     site = disk.install("a")
     write(site, {"note": "1"})
@@ -65,6 +68,7 @@ def test_old_release_that_was_removed_in_part(disk: Disk) -> None:
     assert read(disk.state / "rescued/a/site") == {"note": "1", "manage.py": ""}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk", ["/dev/shm"], indirect=True)
 def test_release_stays_without_space(disk: Disk) -> None:
     write(disk.install("a"), {"large": "x" * 200_000})
@@ -79,6 +83,7 @@ def test_release_stays_without_space(disk: Disk) -> None:
     assert read(disk.state) == {"rescued/a/site/large": "x" * 200_000}
 
 
+@pytest.mark.slow
 @on_both_layouts
 def test_newly_named_directory(disk: Disk) -> None:
     write(disk.install("a"), {"data/a": "a", "data/db": "a", "data/db-wal": "a", "data/empty": "a"})
@@ -100,6 +105,7 @@ def test_newly_named_directory(disk: Disk) -> None:
     assert read(running / "data") == expected
 
 
+@pytest.mark.slow
 @on_both_layouts
 def test_file_that_is_open_while_its_directory_moves(disk: Disk) -> None:
     site = disk.install("a", {"data/log": "1"})
@@ -111,6 +117,7 @@ def test_file_that_is_open_while_its_directory_moves(disk: Disk) -> None:
     assert "12" in read(disk.state).values()
 
 
+@pytest.mark.slow
 def test_directory_is_widened_and_narrowed(disk: Disk) -> None:
     write(disk.install("a", directories=["data/x"]), {"data/x/1": "1", "data/y/2": "2"})
     disk.switch("a")
@@ -121,6 +128,7 @@ def test_directory_is_widened_and_narrowed(disk: Disk) -> None:
     assert (group["kind"], read(Path(group["where"]))) == ("kept", {"1": "1"})
 
 
+@pytest.mark.slow
 def test_interrupted_moves_are_completed(disk: Disk) -> None:
     write(disk.install("a"), {"x/1": "1", ".litefs-aside-0/y/2": "2"})
     disk.switch("a")

@@ -66,6 +66,7 @@ def with_handler(handler: dict[str, Any], *names: str, **options: Any) -> dict[s
     return {"disable_existing_loggers": False, "handlers": {"own": handler}, "loggers": loggers}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "own"),
     [
@@ -86,6 +87,7 @@ def test_each_event_leaves_one_record(config: dict[str, Any] | None, own: int) -
     assert "File views.py" in log
 
 
+@pytest.mark.slow
 def test_a_visitor_can_neither_forge_nor_drown_lines() -> None:
     code = """
 ask('/denied', 'no+ERROR forged\\x1b[2J')
@@ -110,6 +112,7 @@ ask('/form', method='POST')
     assert "Refused POST /form from 192.0.2.7 with 403: Forbidden (CSRF cookie not set.)" in last
 
 
+@pytest.mark.slow
 def test_the_owner_can_silence_a_logger() -> None:
     config = with_handler(_NULL, "django.security.DisallowedHost", propagate=False)
     config["loggers"]["django.request"] = {"level": "ERROR"}

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.unit.deploy.disk import Disk
 
 
+@pytest.mark.slow
 def test_a_deploy_ends_with_nothing_unsynced(tmp_path: Path) -> None:
     disk = Disk(tmp_path / "web1", tmp_path / "state")
     synced = tmp_path / "synced"

@@ -32,6 +32,7 @@ print(json.dumps([[line for _, line in preprocess(text)] for text in json.load(s
 each_line_end = pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 
 
+@pytest.mark.slow
 def test_lines_are_those_of_pip() -> None:
     pieces = ["a", "#", "\\", " ", "\xa0", "\n", "\r", "\f"]
     texts = ["".join(each) for each in product(pieces, repeat=5)]

@@ -30,6 +30,7 @@ print(json.dumps([tasks.database_files(), rehearsal.rehearse_exported("", "site.
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("app", "is_pending"), [("", False), exhaustive("'admin', ", True)])
 def test_the_rehearsal_on_exported_databases(checkout: Checkout, app: str, is_pending: bool) -> None:
     checkout.deploy(*FIRST)

@@ -56,12 +56,14 @@ OWN_DATABASE = """
 """
 
 
+@pytest.mark.slow
 def test_a_first_migration_stores_a_file_in_a_second_database(checkout: Checkout) -> None:
     checkout.add(ARCHIVE)
     checkout.add({"shop/settings.py": OWN_DATABASE})
     assert checkout.manage("litefs_migrate").stdout.count("archive.0001_initial... OK") == 2
 
 
+@pytest.mark.slow
 def test_only_a_url_that_the_site_has_shown(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"', "shop/urls.py": URLS})
     checkout.add({"shop/settings.py": 'MIDDLEWARE += ["django.contrib.auth.middleware.LoginRequiredMiddleware"]'})

@@ -62,6 +62,7 @@ class Disks(Cluster):
         return self.output.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.django_db
 def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
     settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
@@ -92,6 +93,7 @@ def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
     assert default_storage.listdir("") == ([], ["ä\n"])
 
 
+@pytest.mark.slow
 def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Disks(disk := Disk(tmp_path / "web1", tmp_path / "state"))
     write(disk.install("old"), {"media/a": "1"})
@@ -124,6 +126,7 @@ def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--no-copy-data").has_begun
 
 
+@pytest.mark.slow
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = tmp_path / "checkout/src/data"
     monkeypatch.setattr(first_data, "local_databases", lambda: {"default": local / "site.db"})

@@ -28,6 +28,8 @@ from litefs_django.files.deployed_storage import DeployedStorage
 from litefs_django.files.models import MediaFile
 from tests.unit.files.deployed_site import deployed, download, form_for
 
+pytestmark = pytest.mark.slow
+
 ERROR = "an error"
 ODD = ["", ".", "..", "A", "a0", ".env", "c.tar.gz", "ü ?#%41+:;", "x\ny", "x\n", "x\\y", "\0", "é" * 128, "n" * 95]
 parts = st.sampled_from(["a", "b.txt"]) | st.sampled_from(ODD) | st.text(max_size=3)

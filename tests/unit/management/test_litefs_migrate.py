@@ -19,6 +19,7 @@ from litefs_django.management.commands import litefs_migrate
 from tests.support.machine import ROOT
 
 
+@pytest.mark.slow
 def test_without_litefs_it_is_migrate(tmp_path: Path) -> None:
     environment = {
         **os.environ,

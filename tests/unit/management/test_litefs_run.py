@@ -59,6 +59,7 @@ def test_disabled_the_command_replaces_the_process(environment: dict[str, str], 
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_disabled_exit_codes(environment: dict[str, str]) -> None:
     assert litefs_run(environment, "--", *python("raise SystemExit(3)")).returncode == 3
     killed = litefs_run(environment, "--", *python("import os, signal; os.kill(os.getpid(), signal.SIGKILL)"))
@@ -68,6 +69,7 @@ def test_disabled_exit_codes(environment: dict[str, str]) -> None:
     assert "'/nonexistent/server' cannot be started" in missing.stderr
 
 
+@pytest.mark.slow
 def test_disabled_migrates_first(environment: dict[str, str]) -> None:
     code = "import django; django.setup()\nfrom django.contrib.auth.models import Group; print(Group.objects.count())"
     result = litefs_run(environment, "--migrate", "--", *python(code))
@@ -76,6 +78,7 @@ def test_disabled_migrates_first(environment: dict[str, str]) -> None:
     assert result.stdout.endswith("\n0\n")
 
 
+@pytest.mark.slow
 def test_disabled_failing_migration(environment: dict[str, str], tmp_path: Path) -> None:
     database = {"NAME": str(tmp_path / "db.sqlite3"), "OPTIONS": {"no_such_option": 1}}
     environment["LITEFS_TEST_SETTINGS"] = json.dumps({"DATABASE": database})

@@ -51,6 +51,7 @@ def run(directory: Path, code: str, *, is_enabled: bool) -> subprocess.Completed
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_each_command_runs_or_names_wsl(tmp_path: Path, is_enabled: bool) -> None:
     result = run(tmp_path, RUN_ALL, is_enabled=is_enabled)
@@ -61,6 +62,7 @@ def test_each_command_runs_or_names_wsl(tmp_path: Path, is_enabled: bool) -> Non
     assert ("Applying contenttypes" in result.stdout) is not is_enabled
 
 
+@pytest.mark.slow
 def test_the_refusal_has_no_traceback(tmp_path: Path) -> None:
     result = run(tmp_path, 'execute_from_command_line(["manage.py", "litefs_deploy"])', is_enabled=False)
     (line,) = result.stderr.splitlines()

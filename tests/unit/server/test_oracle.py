@@ -12,7 +12,7 @@ from tests.support.oracle.kinds import KINDS, Request, generate
 from tests.support.oracle.replay import INTERFACES, OURS, STOCK, Outcome, replay
 from tests.support.verdicts import check_duration
 
-pytestmark = pytest.mark.parametrize("interface", INTERFACES)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("interface", INTERFACES)]
 
 LIMIT = 30
 

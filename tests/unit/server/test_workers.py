@@ -513,6 +513,7 @@ def test_the_time_of_an_upload_is_no_wait(start: Start) -> None:
     assert int(server.response(upload).headers["Start"]) > began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("worker", "application"), [("wsgi", "asgi"), ("asgi", "wsgi")])
 def test_the_wrong_worker_does_not_start(worker: str, application: str, tmp_path: Path) -> None:
     command = [*web_server(application, f"unix:{tmp_path}/s"), f"--worker-class=litefs_django.server.{worker}.Worker"]

@@ -52,6 +52,7 @@ def failing(restore: Restore, states: dict[float, bytes]) -> list[float]:
     return list(found)
 
 
+@pytest.mark.slow
 @each_damage
 def test_each_file(node: Node, restore: Restore, storage: MemoryStorage, damage: str) -> None:
     states = node.write(3)

@@ -19,6 +19,7 @@ READY = f"""
 """
 
 
+@pytest.mark.slow
 def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
     oracle.add_writes()
     oracle.checkout.add({"shop/urls.py": "urlpatterns[-1] = path('', lambda request: index(request).missing)"})
@@ -29,6 +30,7 @@ def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
     assert "/ fails for a visitor here, because it " in result.stdout  # so the migration and the view have run
 
 
+@pytest.mark.slow
 def test_an_app_that_needs_a_service(oracle: Oracle) -> None:
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/apps.py": READY})
     like_mysql = """
@@ -58,6 +60,7 @@ def test_a_module_that_needs_a_service(oracle: Oracle) -> None:
     assert not oracle.take_contacts()
 
 
+@pytest.mark.slow
 def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
     files = {"shop/settings.py": f"from shop import ways\n{CONNECT}", "shop/apps.py": READY}
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", **files})

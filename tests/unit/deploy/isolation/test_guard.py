@@ -37,6 +37,7 @@ def run(oracle: Oracle, code: str, isolation: Isolation | None) -> None:
     subprocess.run(command, cwd=oracle.checkout.path, env=os.environ | FORKED | variables, check=True)
 
 
+@pytest.mark.slow
 def test_each_way_has_an_effect_without_isolation(oracle: Oracle) -> None:
     before = {name: snapshot(oracle.outside / name) for name in ways.ALL_FILES}
     run(oracle, f"attempt([*ALL_FILES, *ALL_SERVICES], real, {oracle.port})", None)
@@ -44,6 +45,7 @@ def test_each_way_has_an_effect_without_isolation(oracle: Oracle) -> None:
     assert oracle.take_contacts() == len(ways.ALL_SERVICES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_services", [False, True])
 def test_without_the_kernel(oracle: Oracle, tmp_path: Path, has_services: bool) -> None:
     """As on macOS. Only the ways that get a stand-in succeed."""

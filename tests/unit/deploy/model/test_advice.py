@@ -31,6 +31,7 @@ def reinstall(world: World, *names: str) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "name"), [(3, "web1"), (2, "witness3")])
 def test_a_replacement_keeps_the_release_and_the_way_back(owner: Owner, count: int, name: str) -> None:
     start = prepare(owner, count, "B")
@@ -93,6 +94,7 @@ def test_the_status_of_releases_from_earlier_versions(owner: Owner) -> None:
     assert "\nPrevious release Z123: commit not recorded" in output
 
 
+@pytest.mark.slow
 def test_the_undo_is_after_the_last_write_and_before_the_first_import(owner: Owner) -> None:
     seconds = set()
     for where, world, _ in interrupted(owner, World(3), RESTORE, [VANISHES, DIES[0]]):

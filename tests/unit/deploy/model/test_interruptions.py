@@ -15,6 +15,7 @@ import pytest
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.console import Console
+from tests.support.variants import slow
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.world import World, code_of
 
@@ -40,6 +41,7 @@ SCENARIOS = {
     "new secret": (3, [], "change-cluster-secret", ["N", "restart web1"]),
     "removal": (4, [], "remove web1", []),
 }
+QUICK = ("deploy with a migration", "rollback of a migration", "restore before a migration", "restore on one machine")
 
 
 @pytest.fixture
@@ -165,7 +167,7 @@ def do_something_else(owner: Owner, world: World, command: str) -> Iterator[str]
     yield from world.wrongs
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("scenario", [name if name in QUICK else slow(name) for name in SCENARIOS])
 def test_interruptions(owner: Owner, scenario: str) -> None:
     count, wrongs = find_wrongs(owner, scenario)
     print(f"{scenario}: {len(wrongs)} of {count} wrong")

@@ -31,6 +31,7 @@ def served(world: World) -> list[str]:
     return [code_of(disk.current) for name, disk in world.disks.items() if world.server(name) == "serving"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "code"), [(1, "B"), (2, "N"), (3, "B")])
 def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: str) -> None:
     start = deployed_with(9, count)

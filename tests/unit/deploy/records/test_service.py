@@ -74,6 +74,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(layout, name, tmp_path / name)
 
 
+@pytest.mark.slow
 def test_requests_of_the_primary(bench: Bench) -> None:
     assert bench.jobs_until(3700) == [(0, "test"), (3600, "test")]
     assert bench.jobs_until(3710, WELL | {B: Verdict.DOWN}) == [(3700, "sync")]
