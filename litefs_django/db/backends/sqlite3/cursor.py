@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
@@ -16,6 +16,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from litefs_django import current_request
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.error_handling import basic_error_code
+from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script
 from litefs_django.db.backends.sqlite3.statement_checks import check_statement
 from litefs_django.db.backends.sqlite3.writing.group_connection import Result
@@ -23,9 +24,6 @@ from litefs_django.db.backends.sqlite3.writing.group_queue import Statement, is_
 from litefs_django.db.backends.sqlite3.writing.transaction import State
 from litefs_django.db.log import logger
 from litefs_django.exceptions import NotPrimaryError
-
-if TYPE_CHECKING:
-    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 
 # PRAGMAs that SQLite itself skips if the database is busy.
 _OPTIONAL = {"optimize", "wal_checkpoint"}
@@ -42,7 +40,7 @@ class GuardedCursor(sqlite3.Cursor):
     rows that sqlite3's cursor would have, and `_overrides` its description, lastrowid and rowcount.
     """
 
-    connection: GuardedConnection
+    connection: ConnectionGuards
     # True if the watcher has discarded the remaining rows (reading/long_reads.py).
     is_canceled = False
     # SQLite keeps its read lock until the last row. True in the middle of a loop over the rows, and None if unknown.
@@ -373,7 +371,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
 
 
 def _run_preparation(
-    connection: GuardedConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
+    connection: ConnectionGuards, kind: StatementKind, sql: str, statement: Callable[[], object]
 ) -> bool:
     """Run a statement of OPTIONS["init_command"] or of a receiver of connection_created. Return False if it is skipped.
 

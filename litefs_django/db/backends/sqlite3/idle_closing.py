@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 from litefs_django._litefs.system.interrupts import run_if_free
+from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.role_tracking import Change
-
-if TYPE_CHECKING:
-    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 
 
 class IdleCloser:
@@ -22,11 +20,10 @@ class IdleCloser:
     # True if some code uses the connection without its locks.
     is_disabled = False
 
-    # The connection's settings before it was closed.
-    checked_foreign_keys = True
+    # The connection's setting before it was closed.
     isolation_level: Any = None
 
-    def __init__(self, connection: GuardedConnection) -> None:
+    def __init__(self, connection: ConnectionGuards) -> None:
         self._connection = connection
         self._blobs: list[ref[sqlite3.Blob]] = []
 
@@ -46,7 +43,7 @@ class IdleCloser:
         # Open cursors may have rows to fetch. But a connection to a deleted database would stop the whole replica.
         if connection.reads.cursors and not is_deleted:
             return
-        self.checked_foreign_keys = connection.checks_foreign_keys()
+        connection.checked_foreign_keys = connection.checks_foreign_keys()
         self.isolation_level = connection.isolation_level
         connection.role.mark_unusable(Change.DELETION if is_deleted else Change.ROLE_OR_SNAPSHOT)
         connection.was_closed_as_stale = True

@@ -5,21 +5,19 @@ from __future__ import annotations
 import sqlite3
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3 import sql_parser
+from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.sql_parser import Pragma, StatementKind
-
-if TYPE_CHECKING:
-    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 
 # A query without rows, in place of a PRAGMA that must not run.
 _NOTHING = "SELECT NULL LIMIT 0"
 
 
-def check_statement(connection: GuardedConnection, sql: str, parameters: Any) -> tuple[StatementKind, str]:
+def check_statement(connection: ConnectionGuards, sql: str, parameters: Any) -> tuple[StatementKind, str]:
     """Return the statement's kind, and the SQL to run, which differs for ignored PRAGMAs.
 
     Raise NotSupportedError, on every node, for one that would break LiteFS.
@@ -50,7 +48,7 @@ def check_statement(connection: GuardedConnection, sql: str, parameters: Any) ->
     return kind, sql
 
 
-def _check_pragma(connection: GuardedConnection, pragma: Pragma, sql: str) -> tuple[StatementKind, str]:
+def _check_pragma(connection: ConnectionGuards, pragma: Pragma, sql: str) -> tuple[StatementKind, str]:
     """Do the same for a PRAGMA. To ignore it, only read its value, as SQLite does if it cannot set one."""
     if pragma.name == "incremental_vacuum":
         if connection.setup.is_complete:
@@ -77,7 +75,7 @@ def _check_pragma(connection: GuardedConnection, pragma: Pragma, sql: str) -> tu
     return kind, sql
 
 
-def _fetch(connection: GuardedConnection, sql: str, parameters: Any = ()) -> list[Any]:
+def _fetch(connection: ConnectionGuards, sql: str, parameters: Any = ()) -> list[Any]:
     """Return the rows of a query of this module, with str for text whatever the connection's text_factory is."""
 
     def fetch() -> list[Any]:
@@ -96,7 +94,7 @@ _known_to_write: dict[str, bool] = {}
 _MAX_KNOWN = 1000
 
 
-def _may_write(connection: GuardedConnection, sql: str, parameters: Any) -> bool:
+def _may_write(connection: ConnectionGuards, sql: str, parameters: Any) -> bool:
     """Return False if EXPLAIN shows that the statement only reads."""
     known = _known_to_write.get(sql)
     if known is None:
@@ -109,7 +107,7 @@ def _may_write(connection: GuardedConnection, sql: str, parameters: Any) -> bool
     return known
 
 
-def _explains_write(connection: GuardedConnection, sql: str, parameters: Any, **options: bool) -> bool | None:
+def _explains_write(connection: ConnectionGuards, sql: str, parameters: Any, **options: bool) -> bool | None:
     """Return None if SQLite raises an error. Running the statement will raise the same."""
     try:
         return sql_parser.explains_write(_fetch(connection, f"EXPLAIN {sql}", parameters), **options)
