@@ -234,6 +234,14 @@ def raise_if_forwarding() -> None:
         raise state.stop(OperationalError("Only the node that runs the view may write."), StopReason.NODE)
 
 
+def leave_to_primary(message: str) -> None:
+    """Stop the view, so that the primary runs it. Do nothing if the request cannot be forwarded any more."""
+    state = get_forwardable()
+    if state is None or state.has_written or state.skips_optional_writes:
+        return
+    raise state.stop(OperationalError(message), StopReason.OPTIONAL)
+
+
 def may_have_run() -> bool:
     """Return True if a former primary may have run the current request, which then must not write."""
     state = get()

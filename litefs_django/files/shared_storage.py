@@ -7,11 +7,9 @@ from typing import IO, Any
 
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage
-from django.db.utils import OperationalError
 from django.utils.deconstruct import deconstructible
 
 from litefs_django import current_request, node
-from litefs_django.current_request import StopReason
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.files import shared_reads, used_names
 from litefs_django.files.signed_storage import SignedStorage
@@ -86,7 +84,5 @@ def _stop_view_on_replica() -> None:
 
     The view often saves a row next. If only that stopped it, the next attempt would find the file, and skip the row.
     """
-    state = current_request.get_forwardable()
-    if state is None or state.has_written or state.skips_optional_writes or node.is_primary():
-        return
-    raise state.stop(OperationalError("Changes of files are left to the primary."), StopReason.OPTIONAL)
+    if current_request.get() is not None and not node.is_primary():
+        current_request.leave_to_primary("Changes of files are left to the primary.")

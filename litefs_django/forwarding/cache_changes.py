@@ -20,11 +20,10 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.cache.backends.dummy import DummyCache
 from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
-from django.db.utils import OperationalError
 from django.utils.module_loading import import_string
 
 from litefs_django import current_request
-from litefs_django.current_request import RequestState, StopReason
+from litefs_django.current_request import RequestState
 from litefs_django.forwarding.log import logger
 
 _MISSING = object()  # the cache has no such entry
@@ -220,13 +219,6 @@ def _undo_all(changes: list[_Change]) -> None:
             logger.warning("Cannot undo a change of a stopped view in the cache: %r", error)
 
 
-def _stop_if_shared(cache: BaseCache) -> None:
-    """Let the primary run the request. It may have just deleted the entry that this node would fill with old data."""
-    state = current_request.get_forwardable()
-    if state is not None and not state.skips_optional_writes and not isinstance(cache, _LOCAL_CACHES):
-        raise state.stop(OperationalError("This replica lags, and must not fill a shared cache."), StopReason.OPTIONAL)
-
-
 def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def wrapper(cache: BaseCache, *args: Any, **kwargs: Any) -> Any:
@@ -234,8 +226,9 @@ def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callab
         # A request that has committed never starts again.
         if state is None or state.has_written or _is_recording.get():
             return method(cache, *args, **kwargs)
-        if state.is_behind and record.__name__ in _STORING_METHODS:
-            _stop_if_shared(cache)
+        if state.is_behind and record.__name__ in _STORING_METHODS and not isinstance(cache, _LOCAL_CACHES):
+            # The primary may have just deleted the entry that this node would fill with old data.
+            current_request.leave_to_primary("This replica lags, and must not fill a shared cache.")
         token = _is_recording.set(True)
         try:
             recorder = _Recorder(state, cache, lambda: method(cache, *args, **kwargs))
