@@ -2,6 +2,9 @@
 
 Each copy has its own directory, whose modification time is that of its last use. A directory whose name begins with a
 dot is being written or removed.
+
+Permissions keep the site from changing a copy, but they do not stop root. So a process of root looks for changed copies
+before it uses or removes them. It keeps each of them, and logs an error.
 """
 
 from __future__ import annotations
@@ -9,17 +12,15 @@ from __future__ import annotations
 import errno
 import fcntl
 import hashlib
+import logging
 import os
 import re
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, partial
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousFileOperation
@@ -28,6 +29,8 @@ from django.db.models import Max
 from litefs_django._litefs.system.paths import exists, private_directory
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import open_file
+
+logger = logging.getLogger("litefs_django.files")
 
 MAX_SIZE = 1 << 30  # bytes of all copies that are not in use
 _MIN_SIZE = 1 << 20  # bytes that each copy counts for, which limits their number
@@ -41,9 +44,11 @@ def copy_of(file: MediaFile) -> Path:
     path = _path_of(file)
     root = path.parent.parent
     with _locked(root):
-        if exists(path):
+        if exists(path) and not _has_root_changed(file):
             os.utime(path.parent)
             return path
+    _keep_changed_copies(root)
+    with _locked(root):
         _remove_unused(root, room=file.size)
     if shutil.disk_usage(root).free < file.size + _SPARE_SPACE:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(root))
@@ -60,7 +65,7 @@ def copy_of(file: MediaFile) -> Path:
 
 
 def is_copy(path: str) -> bool:
-    return path.startswith(f"{_root(tempfile.gettempdir())}/")
+    return path.startswith(f"{_root()}/")
 
 
 def name_of(path: str) -> str | None:
@@ -85,9 +90,10 @@ def remove_copy(file: MediaFile) -> None:
 
 def sweep() -> None:
     """Remove the copies of files that no longer exist. Call this outside of a transaction."""
-    root = _root(tempfile.gettempdir())
+    root = _root()
     if not exists(root):
         return
+    _keep_changed_copies(root)
     with _locked(root):
         _remove_unused(root, room=0)
         directories = [each for each in root.iterdir() if not each.name.startswith(".")]
@@ -106,7 +112,7 @@ def sweep() -> None:
 
 def _path_of(file: MediaFile) -> Path:
     version = _digest(f"{file.created.timestamp()} {file.name}")
-    return _root(tempfile.gettempdir()) / f"{_site()}-{file.pk}-{version}" / PurePosixPath(file.name or "").name
+    return _root() / f"{_site()}-{file.pk}-{version}" / PurePosixPath(file.name or "").name
 
 
 def _file_id(directory: Path) -> int:
@@ -133,26 +139,41 @@ def _write(file: MediaFile, path: Path) -> None:
     path.parent.chmod(0o500)
 
 
-@cache
-def _root(temporary: str) -> Path:
-    root = Path(temporary, f"litefs-read-only-uploads-{os.geteuid()}")
-    if os.geteuid() == 0:
-        sys.addaudithook(partial(_refuse_changes, f"{root}/"))
-    return root
+def _root() -> Path:
+    return Path(tempfile.gettempdir(), f"litefs-read-only-uploads-{os.geteuid()}")
 
 
-def _refuse_changes(root: str, event: str, arguments: tuple[Any, ...]) -> None:
-    """Replace the permissions, which do not stop root. This has no effect on other programs."""
-    if event == "open":
-        paths = arguments[:1] if arguments[2] & (os.O_WRONLY | os.O_RDWR) else ()
-    elif event in ("os.mkdir", "os.remove", "os.rename", "os.truncate"):
-        paths = arguments[:2]
-    else:
+def _has_root_changed(file: MediaFile) -> bool:
+    """Return True if root has written, renamed or deleted the file's copy, or has put another file beside it."""
+    path = _path_of(file)
+    if os.geteuid() != 0 or not exists(path.parent):
+        return False
+    if os.listdir(path.parent) != [path.name]:
+        return True
+    status = path.lstat()
+    created = file.created.timestamp()
+    # Some file systems store only whole seconds.
+    return status.st_size != file.size or status.st_mtime not in (created, int(created))
+
+
+def _keep_changed_copies(root: Path) -> None:
+    """Move each copy that root has changed to a directory that is never removed, and log an error."""
+    if os.geteuid() != 0:
         return
-    for path in (os.fsdecode(each) for each in paths if isinstance(each, str | bytes | os.PathLike)):
-        name = path.removeprefix(root)
-        if path.startswith(root) and "/" in name and not name.startswith("."):
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+    files = MediaFile.objects.in_bulk([_file_id(each) for each in root.iterdir()])
+    for file in files.values():
+        with _locked(root):
+            if not file.name or not _has_root_changed(file):
+                continue
+            kept = tempfile.mkdtemp(prefix="litefs-changed-upload-")
+            _path_of(file).parent.rename(kept)
+        # Not under the lock: a log handler may use an upload.
+        logger.error(
+            "The read-only copy of the upload %r was changed as root, but the upload is unchanged. The copy is now in "
+            "%s. Use the storage's save() and delete(), or run `litefs_deploy move-uploads`.",
+            file.name,
+            kept,
+        )
 
 
 @contextmanager

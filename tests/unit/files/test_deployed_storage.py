@@ -3,10 +3,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -87,17 +88,52 @@ def test_an_app_that_saves_a_file_at_its_import(monkeypatch: pytest.MonkeyPatch)
         storage.save("a/TAG", ContentFile(b""))
 
 
-def test_a_path_can_be_read_but_not_changed() -> None:
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "write": lambda path: path.write_bytes(b"mine"),
+    "create": lambda path: path.with_name("thumbnail.txt").write_bytes(b"mine"),
+    "rename": lambda path: path.rename(path.with_name("c.txt")),
+    "delete": Path.unlink,
+}
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+def test_permissions_forbid_each_change() -> None:
+    path = Path(storage.path(save("a/b.txt")))
+    assert [stat.filemode(each.stat().st_mode) for each in (path.parent, path)] == ["dr-x------", "-r--------"]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("then", ["use", "sweep", "make room"])
+def test_a_change_by_root_is_kept_and_logged(
+    change: str, then: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = Path(storage.path(save("a/b.txt")))
+    untouched = Path(storage.path(save("a/untouched.txt")))
+    if os.geteuid() != 0:
+        with pytest.raises(PermissionError):
+            CHANGES[change](path)
+        return
+    CHANGES[change](path)
+    changed = contents(path.parent)
+    os.utime(path.parent, (0, 0))  # it is unused, and would be removed
+    if then == "sweep":
+        read_only_copies.sweep()
+    else:
+        storage.path("a/b.txt" if then == "use" else save("other"))
+    (kept,) = tmp_path.glob("litefs-changed-upload-*")
+    assert contents(kept) == changed
+    assert contents(Path(storage.path("a/b.txt")).parent) == {"b.txt": b"text"}
+    assert untouched.exists()
+    (record,) = caplog.records
+    assert (record.levelname, record.args) == ("ERROR", ("a/b.txt", str(kept)))
+
+
+def test_a_path_has_the_current_content() -> None:
     path = Path(storage.path(save("a/b.txt")))
     assert (path.name, path.read_bytes()) == ("b.txt", b"text")
-    for change in (
-        lambda: path.write_bytes(b"lost"),
-        lambda: path.with_name("thumbnail.txt").write_bytes(b"lost"),
-        lambda: path.rename(path.with_name("c.txt")),
-        path.unlink,
-    ):
-        with pytest.raises(PermissionError):
-            change()
     storage.delete("a/b.txt")
     with pytest.raises(NotImplementedError, match="no such upload"):
         storage.path("a/b.txt")
