@@ -4,8 +4,6 @@ from django.apps import AppConfig, apps
 from django.db import connections
 from django.db.models.signals import post_migrate
 
-from litefs_django.management.excepthook import install_excepthook
-
 
 class LiteFSConfig(AppConfig):
     name = "litefs_django"
@@ -18,7 +16,6 @@ class LiteFSConfig(AppConfig):
 
         conf.prepare_tests()
         conf.hide_alert_urls()
-        install_excepthook()
         post_migrate.connect(_finish_migrating, sender=self)
         if conf.is_enabled():
             from litefs_django.forwarding.other_middleware import convert_forward_requests

@@ -43,6 +43,15 @@ def fail(node: Node, *arguments: object, **options: Any) -> str:
     return errors
 
 
+def fail_with_traceback(node: Node, *arguments: object) -> str:
+    """Run a command that must end with an exception, and return the last line of stderr."""
+    with Running(node, *arguments, stderr=subprocess.PIPE) as command:
+        _, errors = command.process.communicate(timeout=120)
+    assert command.process.returncode == 1, errors
+    last_line: str = errors.splitlines()[-1]
+    return last_line
+
+
 class Running:
     """A management command that runs in the background and is killed at the end of the block."""
 

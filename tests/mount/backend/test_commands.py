@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.commands import fail, succeed
+from tests.support.commands import fail_with_traceback, succeed
 from tests.support.connections import run_python
 from tests.support.plain import select
 from tests.support.requirements import require_program
@@ -166,7 +166,7 @@ def test_a_backend_that_extends_this_one(pair: Cluster, tmp_path: Path) -> None:
     primary, replica = pair.nodes
     succeed(primary, "litefs_migrate")
     succeed(replica, "litefs_migrate")
-    assert "Run this command with the settings of the primary" in fail(replica, *CREATE)
+    assert "Run this command with the settings of the primary" in fail_with_traceback(replica, *CREATE)
     succeed(primary, *CREATE)
     pair.wait_equal()
     succeed(replica, "litefs_export", "default", tmp_path / "copy")

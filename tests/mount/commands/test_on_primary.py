@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.commands import fail, run, succeed
+from tests.support.commands import fail, fail_with_traceback, run, succeed
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import wait_until
 
@@ -17,7 +17,7 @@ CREATE = "litefs_on_primary", "createsuperuser", "--noinput", "--username=bob", 
 def test_only_the_primary_runs_the_command(start_cluster: MakeCluster) -> None:
     primary, replica = start_cluster(2, bare=True, tables=True).nodes
     assert run(replica, *CREATE) == (0, "", "")
-    assert fail(replica, *CREATE[1:]).splitlines()[-1] == (
+    assert fail_with_traceback(replica, *CREATE[1:]) == (
         "Node 'node2' is a replica and cannot write. Run this command with the settings of the primary, 'node1': "
         "python -m django createsuperuser --noinput --username=bob --email=bob@example.com"
     )

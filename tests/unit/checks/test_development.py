@@ -48,5 +48,4 @@ def test_the_error_names_enabled(tmp_path: Path, command: str, node: dict[str, s
             lines.append(line)
             if 'LITEFS["ENABLED"]' in line:
                 process.kill()
-    assert 'LITEFS["ENABLED"] must be False' in "".join(lines)
-    assert "Traceback" not in "".join(lines)
+    assert 'LITEFS["ENABLED"] must be False' in lines[-1]

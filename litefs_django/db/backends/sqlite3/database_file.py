@@ -26,6 +26,7 @@ from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.system.readers_file import ReadersFile
 from litefs_django._litefs.system.write_counters import WriteCounters, writes_path
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
+from litefs_django.db.command_note import add_command_note
 from litefs_django.exceptions import NotPrimaryError
 
 # One reader for all connections of a process.
@@ -184,7 +185,9 @@ class DatabaseFile:
         metrics.increment(metrics.refused_writes, self.alias)
         what = f"Database {self.alias!r} cannot be written on node {cluster.this_name!r}."
         message = f"{what} {why} {where}" if why else f"{what} {where}"
-        return NotPrimaryError(message, self.alias, cluster.this_node, primary)
+        error = NotPrimaryError(message, self.alias, cluster.this_node, primary)
+        add_command_note(error)
+        return error
 
     def as_disk_full_error(self) -> DiskFull:
         return DiskFull(f"The disk is full: LiteFS cannot write to {self.settings.data_path}. Nothing was written.")

@@ -1,18 +1,16 @@
 from __future__ import annotations
 
-import sys
+from unittest.mock import patch
 
 import pytest
+from django.core.management.base import BaseCommand
+from django.db import connections
 
 from litefs_django._litefs.config.settings import Node
+from litefs_django.db.command_note import add_command_note, format_note
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.management.excepthook import format_error, install_excepthook
 
 THIS, PRIMARY = Node(name="web2", address="10.0.0.2"), Node(name="web1", address="10.0.0.1")
-
-
-def refused(primary: Node | None = PRIMARY) -> NotPrimaryError:
-    return NotPrimaryError("It cannot be written.", "default", THIS, primary)
 
 
 @pytest.mark.parametrize(
@@ -26,7 +24,7 @@ def refused(primary: Node | None = PRIMARY) -> NotPrimaryError:
     ],
 )
 def test_names_the_command_to_run_on_the_primary(arguments: list[str], command: str) -> None:
-    assert format_error(refused(), arguments) == (
+    assert format_note(THIS, PRIMARY, arguments) == (
         f"Node 'web2' is a replica and cannot write. Run this command on the primary, 'web1' (10.0.0.1): {command}"
     )
 
@@ -34,28 +32,28 @@ def test_names_the_command_to_run_on_the_primary(arguments: list[str], command: 
 def test_nodes_on_one_machine() -> None:
     """On this machine, the command as it was typed runs on the replica again."""
     primary = Node(name="web1", address=THIS.address)
-    assert format_error(refused(primary), ["manage.py", "x"]) == (
+    assert format_note(THIS, primary, ["manage.py", "x"]) == (
         "Node 'web2' is a replica and cannot write. Run this command with the settings of the primary, 'web1': "
         "python manage.py x"
     )
 
 
-def test_no_primary() -> None:
-    assert format_error(refused(None), ["manage.py", "x"]) == "It cannot be written. Nothing was written."
+class Command(BaseCommand):
+    requires_system_checks = []
+
+    def __init__(self, error: NotPrimaryError) -> None:
+        super().__init__()
+        self.error = error
+
+    def handle(self, **options: object) -> None:
+        add_command_note(self.error)
 
 
-def test_other_errors_keep_their_traceback(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    seen: list[BaseException] = []
-    monkeypatch.setattr(sys, "excepthook", lambda kind, error, trace: seen.append(error))
-    monkeypatch.setattr(sys, "argv", ["manage.py", "x"])
-    install_excepthook()
-    install_excepthook()
-    other, wrapped = ValueError("x"), ValueError("y")
-    wrapped.__cause__ = refused()
-    for error in (other, wrapped, refused()):
-        sys.excepthook(type(error), error, None)
-    assert seen == [other]
-    assert capsys.readouterr().err.count("(10.0.0.1): python manage.py x\n") == 2
-    monkeypatch.setattr(sys, "argv", ["manage.py", "x", "--traceback"])
-    sys.excepthook(ValueError, wrapped, None)
-    assert seen == [other, wrapped]
+@pytest.mark.parametrize(("primary", "notes"), [(PRIMARY, 1), (None, 0)])
+def test_only_a_command_gets_a_note(primary: Node | None, notes: int) -> None:
+    error = NotPrimaryError("It cannot be written.", "default", THIS, primary)
+    add_command_note(error)
+    assert not hasattr(error, "__notes__")
+    with patch.object(connections, "close_all"):
+        Command(error).run_from_argv(["manage.py", "x"])
+    assert len(getattr(error, "__notes__", ())) == notes
