@@ -17,9 +17,23 @@ from tests.support.requirements import require
 from tests.unit.contracts import COVERED
 from tests.unit.contracts.search import Module, patches, private_names
 
+
+def names_in(tables: str) -> set[str]:
+    first_column = " ".join(re.findall(r"^\| (`[^|]+)", tables, re.MULTILINE))
+    return set(re.findall(r"`([^`]+)`", first_column))
+
+
 PAGE = (ROOT / "docs/reference/patches.md").read_text()
-FIRST_COLUMN = " ".join(re.findall(r"^\| (`[^|]+)", PAGE, re.MULTILINE))
-LISTED = set(re.findall(r"`([^`]+)`", FIRST_COLUMN))
+LISTED = names_in(PAGE)
+
+# Do not add a name. Each patch is one more way in which a trial differs from production.
+PATCHES_OF_TRIALS = """
+app.ready AppConfig.create BaseDatabaseWrapper.connect builtins.open DictConfigurator.configure_handler
+FileHandler.__init__ FileSystemStorage.location.func io.open MigrationExecutor.apply_migration os.access os.chmod
+os.environ.__getitem__ os.listdir os.lstat os.mkdir os.open os.path.lexists os.remove os.rename os.replace os.rmdir
+os.scandir os.stat os.unlink os.utime post_migrate.send pre_migrate.send shutil.rmtree sqlite3.connect
+sqlite3.dbapi2.connect Storage.__getattribute__ sys.addaudithook tempfile.NamedTemporaryFile tempfile.tempdir
+"""
 
 # Prints the functions that are replaced in loops, whose names a search of the source cannot see.
 PATCH_IN_LOOPS = """
@@ -64,6 +78,18 @@ def test_the_list_has_the_patches_of_loops(tmp_path: Path) -> None:
     patched = set(subprocess.check_output(command, cwd=ROOT, env=environment, text=True).split())
     assert {"cache.decr", "os.rmdir"} <= patched
     assert patched - LISTED == set()
+    assert {name for name in patched if not name.startswith("cache.")} <= set(PATCHES_OF_TRIALS.split())
+
+
+def test_trials_get_no_further_patch(sources: dict[Path, str]) -> None:
+    allowed = PATCHES_OF_TRIALS.split()
+    assert names_in(PAGE.partition("## Patches in trials")[2].partition("\n## ")[0]) == set(allowed)
+    # A name that the page lists for another use must not come into trials either.
+    folders = [ROOT / "litefs_django/deploy" / name for name in ("isolation", "local", "project")]
+    modules = [Module(source) for path, source in sources.items() if path.parent in folders]
+    patched = {name for module in modules for name in patches(module)}
+    assert "sys.addaudithook" in patched
+    assert [name for name in patched if not any(f".{each}".endswith(f".{name}") for each in allowed)] == []
 
 
 @pytest.mark.parametrize(
@@ -99,7 +125,7 @@ def test_each_name_has_a_contract() -> None:
 
 
 def test_the_named_tests_exist() -> None:
-    text = "".join(path.read_text() for path in (ROOT / "tests/unit").rglob("test_*.py"))
+    text = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     names = re.findall(r"`(test_\w+)`", PAGE)
     assert names
     assert [name for name in names if f"def {name}(" not in text] == []

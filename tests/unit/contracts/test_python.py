@@ -74,20 +74,18 @@ open("file", "w")
     assert list(tmp_path.iterdir()) == []
 
 
-@covers("sys.excepthook", "threading.excepthook", "sys.setswitchinterval", "mallopt")
+@covers("threading.excepthook", "sys.setswitchinterval", "mallopt")
 def test_the_settings_of_a_process(tmp_path: Path) -> None:
     program = """
 import ctypes, sys, threading
 sys.setswitchinterval(0.001)
 print(sys.getswitchinterval(), ctypes.CDLL(None).mallopt(-3, 1 << 20))  # M_MMAP_THRESHOLD
-sys.excepthook = lambda kind, error, trace: print(kind.__name__)
 threading.excepthook = lambda arguments: print(type(arguments.exc_value).__name__)
 thread = threading.Thread(target=[].pop)
 thread.start()
 thread.join()
-raise KeyError
 """
-    assert run(program, tmp_path) == ["0.001", "1", "IndexError", "KeyError"]
+    assert run(program, tmp_path) == ["0.001", "1", "IndexError"]
 
 
 @covers("os.stat")
