@@ -56,6 +56,9 @@ PLAIN = BOTH | {
     "ROOT_URLCONF": VIEWS,
 }
 
+# Other packages import typing_extensions on older versions of Python, and it patches these.
+OF_TYPING_EXTENSIONS = {"typing._check_generic", "typing._collect_parameters"}
+
 
 class Server(Endpoint):
     """A watched server beside those of the nodes."""
@@ -118,7 +121,7 @@ def test_a_server_changes_only_what_plain_django_does(
         nodes.wait_for(lambda: primary.answers() and replica.answers() and plain.answers(), "the servers answer")
 
         visit(plain, nodes)
-        expected = plain.changes()
+        expected = plain.changes() | OF_TYPING_EXTENSIONS
         assert not [name for name in expected if "hook" in name]
         for server in (replica, primary):
             shared_url = visit(server, nodes)[0]
