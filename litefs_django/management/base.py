@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
 
 from litefs_django import conf
 from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.errors import LiteFSError, SettingsError
 from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.progress import InterruptibleProgress
@@ -31,7 +32,7 @@ _BEGIN = (
 
 
 class LiteFSCommand(BaseCommand):
-    """A command that ends with CommandError after a LiteFSError.
+    """A command that ends with CommandError after a LiteFSError, or if LITEFS is invalid.
 
     System checks do not run: a check may open a database while LiteFS is down, and a failing check must not prevent a
     backup.
@@ -48,6 +49,10 @@ class LiteFSCommand(BaseCommand):
         try:
             return super().execute(*args, **options)
         except LiteFSError as error:
+            raise CommandError(str(error)) from error
+        except ImproperlyConfigured as error:
+            if not isinstance(error.__cause__, SettingsError):
+                raise
             raise CommandError(str(error)) from error
 
     def log(self, line: str) -> None:

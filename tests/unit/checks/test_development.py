@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import CommandError, call_command
 
 from litefs_django.checks.configuration import check_unknown_keys
 from tests.support.machine import ROOT, free_ports
@@ -49,3 +51,9 @@ def test_the_error_names_enabled(tmp_path: Path, command: str, node: dict[str, s
             if 'LITEFS["ENABLED"]' in line:
                 process.kill()
     assert 'LITEFS["ENABLED"] must be False' in lines[-1]
+
+
+def test_our_commands_print_no_traceback(configure: Callable[..., None]) -> None:
+    configure({"NODE": None})
+    with pytest.raises(CommandError, match=r'LITEFS\["ENABLED"\] must be False'):
+        call_command("litefs_on_primary", "check")
