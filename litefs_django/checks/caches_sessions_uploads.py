@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import check, cluster_settings, valid_settings
 from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.checks.uses import cache_user
 
 SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
 
@@ -58,11 +60,14 @@ def check_shared_databases(configured: LiteFSSettings) -> Iterator[CheckMessage]
 
 
 def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
-    """With `has_one_node`, warn only about the caches that its processes do not share."""
+    """Warn about local caches that the site uses. With `has_one_node`, only those that processes do not share."""
     for alias, backend in _local_caches(has_one_node).items():
+        user = cache_user(alias)
+        if not user:
+            continue
         yield Warning(
             f'CACHES["{alias}"]["BACKEND"]: {backend!r} is local to each {_owner(has_one_node)}: the others do not see '
-            "what it stores, counts or deletes.",
+            f"what it stores, counts or deletes. {user} uses this cache.",
             hint="For shared data (throttling, locks), use Redis, Memcached or litefs_django.cache.DatabaseCache. "
             f"If each {_owner(has_one_node)} may have its own cache, because its keys change with the data, silence "
             '"litefs_django.W004".',
@@ -81,17 +86,31 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 
 
 def upload_warnings() -> Iterator[CheckMessage]:
+    keys = _free_directory_names()
+    entries: dict[str, str] = {}
     for name, storage in local_storages().items():
         if is_shared(storage.location):
             continue
         backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
+        path = os.path.abspath(storage.location)
+        if path not in entries:
+            entries[path] = f'"{next(keys)}": {json.dumps(path)}'
         yield Warning(
             f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
-            hint=f'Let the nodes share its directory: LITEFS["SHARED_DIRECTORIES"] = {{"media": '
-            f'{json.dumps(os.path.abspath(storage.location))}}}. If they already do, silence "litefs_django.W006".',
+            hint=f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"]. If they '
+            'already do, silence "litefs_django.W006".',
             id="litefs_django.W006",
         )
+
+
+def _free_directory_names() -> Iterator[str]:
+    """Yield the names that LITEFS["SHARED_DIRECTORIES"] lacks, so that a hint replaces no entry."""
+    shared = nodes_litefs().get("SHARED_DIRECTORIES")
+    for number in count(1):
+        name = "media" if number == 1 else f"media{number}"
+        if not isinstance(shared, Mapping) or name not in shared:
+            yield name
 
 
 def _owner(has_one_node: bool) -> str:

@@ -46,6 +46,11 @@ from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.results import Description
 
+_NOT_SHOWN = (
+    "mail.E001",  # W112 has the fix
+    "security.W004",  # HSTS is the owner's choice, and each new project would get this warning
+)
+
 
 def describe(
     root: str, file: str, env_file: str, static_root: str | None, has_several_processes: bool = True
@@ -101,7 +106,7 @@ def _system_checks(has_one_node: bool, has_several_processes: bool) -> tuple[lis
     has_server = not all(re.search("sqlite|spatialite|litefs", each) for each in engines)
     run = partial(run_checks, databases=[] if has_server else None)
     errors = [message for message in run() if message.is_serious()]
-    warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
+    warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id not in _NOT_SHOWN]
     warnings += cluster_warnings(has_one_node=has_one_node, has_several_processes=has_several_processes)
     return check_texts(errors), check_texts(warnings)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
@@ -12,6 +13,7 @@ from django.conf import settings
 
 from litefs_django._litefs.config.settings import AlertsConfig
 from litefs_django.alert_channels import BLOCKED_PORTS, is_rejected_sender
+from litefs_django.checks.uses import mail_sender
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding
@@ -25,7 +27,13 @@ _ALERTS = (  # for a file that does not call configure_machine
 )
 
 
-def check_mail(deploy: DeploySettings, file: str, senders: Sequence[str] = _SENDERS) -> Iterator[Finding]:
+def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    for finding in _check_delivery(deploy, file, _SENDERS):
+        if sender := mail_sender():
+            yield replace(finding, message=f"{finding.message} The site sends mail because of {sender}.")
+
+
+def _check_delivery(deploy: DeploySettings, file: str, senders: Sequence[str]) -> Iterator[Finding]:
     own: Any = settings
     password = 'os.environ["EMAIL_PASSWORD"]'
     if settings.is_overridden("MAILERS"):  # type: ignore[misc]
@@ -44,7 +52,7 @@ def check_mail(deploy: DeploySettings, file: str, senders: Sequence[str] = _SEND
     lines += sender_lines
     hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and these lines with your mail server to {file}. {BLOCKED_PORTS}"
     if found := re.search(r"\.(console|dummy|filebased|locmem)\.", backend or ""):
-        message = f"Mail goes to the {found[1]} backend, so no mail is delivered, including password resets."
+        message = f"Mail goes to the {found[1]} backend, so no mail is delivered."
         yield Finding("W112", message, hint, lines)
     elif backend == _SMTP and host in ("localhost", "127.0.0.1"):
         yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
@@ -59,7 +67,7 @@ def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str)
         hint = f'Correct that in {file}, or turn LITEFS["ALERTS"]["MAIL_ADMINS"] off.'
         if not settings.ADMINS:
             yield Finding("W114", "Alerts by mail reach nobody, because ADMINS is empty.", hint)
-        elif mail := next(check_mail(deploy, file, ["SERVER_EMAIL"]), None):
+        elif mail := next(_check_delivery(deploy, file, ["SERVER_EMAIL"]), None):
             yield Finding("W114", f"Alerts by mail may reach nobody. {mail.message}", hint)
     elif not alerts or not (alerts.urls or alerts.heartbeat_url):
         hint = (

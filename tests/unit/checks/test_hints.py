@@ -1,0 +1,62 @@
+"""Applies each hint of a system check that prints code."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+from django.urls import path
+from pytest_django import Settings
+
+import litefs_django.files.views
+from litefs_django.checks import other_packages
+from litefs_django.checks.caches_sessions_uploads import upload_warnings
+from litefs_django.files.checks import check_url
+from tests.unit.configuring import TWO_NODES, ids
+
+DISK = "django.core.files.storage.FileSystemStorage"
+
+
+def test_the_hints_for_packages(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(other_packages, "apps", SimpleNamespace(is_installed=lambda name: True))
+    settings.DRF_API_LOGGER_DATABASE = True
+    settings.LITEFS = dict(TWO_NODES)
+    warnings = list(other_packages.package_warnings())
+    assert ids(warnings) == ["W017", "W018", "W019"]
+    pasted: dict[str, Any] = {"LITEFS": dict(TWO_NODES)}
+    for warning in warnings:
+        (line,) = re.findall(r'[A-Z_]+\S* = (?:False|"[\w.]+"|\[.*\])', str(warning.hint))
+        exec(line, {}, pasted)
+    for name, value in pasted.items():
+        setattr(settings, name, value)
+    assert list(other_packages.package_warnings()) == []
+    assert pasted["LITEFS"].items() >= TWO_NODES.items()
+
+
+def test_the_hints_for_uploads_keep_the_shared_directories(settings: Settings, tmp_path: Path) -> None:
+    shared = {"media": str(tmp_path / "old")}
+    settings.LITEFS = TWO_NODES | {"SHARED_DIRECTORIES": shared, "SECRET": "s" * 50}
+    settings.STORAGES = {name: {"BACKEND": DISK, "OPTIONS": {"location": tmp_path / name}} for name in ("default", "a")}
+    for warning in list(upload_warnings()):
+        shared |= json.loads(re.findall(r"\{.*\}", str(warning.hint))[0])
+    assert list(upload_warnings()) == []
+    assert {Path(each).name for each in shared.values()} == {"old", "default", "a"}
+
+
+def test_the_hint_for_the_url_of_files(settings: Settings) -> None:
+    settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    settings.ROOT_URLCONF = urls_with()
+    (warning,) = check_url(None)
+    code = str(warning.hint).partition("urlpatterns: ")[2]
+    settings.ROOT_URLCONF = urls_with(eval(code, {"path": path, "litefs_django": litefs_django}))
+    assert check_url(None) == []
+
+
+def urls_with(*patterns: object) -> ModuleType:
+    module = ModuleType("urls")
+    vars(module)["urlpatterns"] = list(patterns)
+    return module

@@ -1,0 +1,111 @@
+"""The search for what uses a cache, or sends mail."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+from django.core.cache import cache
+from pytest_django import Settings
+
+from litefs_django.checks import uses
+from litefs_django.checks.caches_sessions_uploads import cache_warnings
+from tests.unit.configuring import ids
+
+LOCAL = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+IMPORT = "from django.core.cache import cache"
+
+
+class Site:
+    """A project with the app "wiki" outside of it, and without the modules that other tests have imported."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.modules: dict[str, ModuleType] = {}
+
+    def write(self, name: str, text: str) -> None:
+        path = self.directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+
+@pytest.fixture
+def site(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) -> Site:
+    site = Site(tmp_path / "project")
+    settings.BASE_DIR = site.directory
+    settings.CACHES = {"default": LOCAL}
+    settings.MIDDLEWARE = []
+    settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "DIRS": [tmp_path / "pages"]}]
+    site.write("shop/settings.py", f"CACHES = {settings.CACHES}\nEMAIL_BACKEND = 'django.core.mail.backends.smtp'")
+    names = ("wiki", "rest_framework")
+    installed = [SimpleNamespace(name=name, path=tmp_path / "site-packages" / name) for name in names]
+    monkeypatch.setattr(uses, "apps", SimpleNamespace(get_app_configs=lambda: installed))
+    monkeypatch.setattr(uses, "sys", SimpleNamespace(modules=site.modules))
+    return site
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "user"),
+    [
+        ("shop/views.py", IMPORT, "shop/views.py"),
+        ("shop/views.py", "def view():\n    from django.core import signing, cache", "shop/views.py"),
+        ("shop/urls.py", "path('', cache_page(60)(index))", "shop/urls.py"),
+        ("shop/api.py", "throttle_classes = [AnonRateThrottle]", "shop/api.py"),
+        ("shop/own.py", "from django.middleware.cache import UpdateCacheMiddleware", "shop/own.py"),
+        ("tasks.py", IMPORT, "tasks.py"),
+        ("../pages/base.html", "{% load cache %}{% cache 60 menu %}", "pages/base.html"),
+        ("../site-packages/wiki/models/article.py", IMPORT, "wiki/models/article.py"),
+        ("../site-packages/rest_framework/throttling.py", IMPORT, ""),
+        ("shop/views.py", f"# {IMPORT}\nfrom django.views.decorators.cache import never_cache", ""),
+        ("shop/tests.py", IMPORT, ""),
+        (".venv/activate_this.py", IMPORT, ""),
+    ],
+)
+def test_files_that_use_the_cache(site: Site, name: str, text: str, user: str) -> None:
+    site.write(name, text)
+    assert uses.cache_user("default") == user
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("SESSION_ENGINE", "django.contrib.sessions.backends.cached_db"),
+        ("MIDDLEWARE", ["django.middleware.cache.UpdateCacheMiddleware"]),
+        ("REST_FRAMEWORK", {"DEFAULT_THROTTLE_CLASSES": ["rest_framework.throttling.AnonRateThrottle"]}),
+    ],
+)
+def test_settings_that_use_the_cache(site: Site, settings: Settings, name: str, value: Any) -> None:
+    assert list(cache_warnings()) == []
+    setattr(settings, name, value)
+    (warning,) = cache_warnings()
+    assert ids([warning]) == ["W004"]
+    assert f"deletes. {name}" in warning.msg
+
+
+def test_a_package_that_is_no_app(site: Site) -> None:
+    site.modules |= {"sys": sys, "limits": ModuleType("limits")}
+    vars(site.modules["limits"])["store"] = cache
+    assert uses.cache_user("default") == "limits"
+
+
+@pytest.mark.parametrize(("code", "is_used"), [("cache.get(1)", False), ("caches['other']", True), ("caches[x]", True)])
+def test_another_alias(site: Site, code: str, is_used: bool) -> None:
+    site.write("shop/views.py", f"{IMPORT}, caches\n{code}")
+    assert bool(uses.cache_user("other")) == is_used
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from django.core.mail import send_mail",
+        "path('accounts/', include('django.contrib.auth.urls'))",
+        "path('reset/', views.PasswordResetView.as_view())",
+    ],
+)
+def test_files_that_send_mail(site: Site, text: str) -> None:
+    assert uses.mail_sender() == ""
+    site.write("shop/urls.py", text)
+    assert uses.mail_sender() == "shop/urls.py"
