@@ -53,7 +53,8 @@ def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
         message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
-        yield Finding("E121", message, f"Add to {file}:", ['MEDIA_URL = "/media/"'])
+        url = "/uploads/" if "/media/".startswith(settings.STATIC_URL) else "/media/"
+        yield Finding("E121", message, f"Add to {file}:", [f'MEDIA_URL = "{url}"'])
     yield from _check_access(deploy, file)
     if uploads_directory() is not None:
         yield from _check_unsigned_storages(deploy, file)

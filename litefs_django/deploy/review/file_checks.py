@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, filterfalse
 from pathlib import Path
 
+from django.apps import apps
 from django.conf import global_settings
 
 from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
@@ -117,7 +118,9 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
     for place in [place for place, path in others.items() if path.suffix in DATABASE_EXTENSIONS]:
         path = others.pop(place)
         message = f"{place}: each release would begin with an empty {project.name(path)}."
-        lines = [f"{place} = {json.dumps(f'data/{path.name}')}", adding(project, "DIRECTORIES", [project.path("data")])]
+        is_url = any(it == place and text.startswith("sqlite:///") for _, it, text in project.loaded.texts())
+        value = f"sqlite:///data/{path.name}" if is_url else f"data/{path.name}"
+        lines = [f"{place} = {json.dumps(value)}", adding(project, "DIRECTORIES", [project.path("data")])]
         yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
     local = {place: path for place, path in others.items() if project.is_local_data(place)}
     if shared := {place: path for place, path in others.items() if place not in local}:
@@ -180,14 +183,34 @@ def check_assets(project: Project, uncollected: Collection[str], missing: Mappin
     sources = project.static_directories  # E111 has the files there that only the release lacks
     names = {name for name in {*uncollected, *missing} if not any(os.path.isfile(it / name) for it in sources)}
     if collected := {name for name in names if os.path.isfile(static_root / name)}:
-        name = project.name(static_root)
-        message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(collected)}."
-        lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
-        if any(project.files.left_out(static_root)):
-            lines.append(adding(project, "INCLUDE", [static_root]))
-        hint = f"Collect them from there; they then win over the apps' files of the same name. Add to {project.file}:"
-        yield Finding("E113", message, hint, lines)
+        yield _as_uncollected(project, static_root, collected)
     if unbuilt := [f"{name} (for {missing[name]})" for name in names.intersection(missing) - collected]:
         hint = "Build them before each deploy. "
         hint += f'If git ignores them, add their directory to "INCLUDE" in {project.file}.'
         yield Finding("E113", f"Static files are missing: {listing(unbuilt)}.", hint)
+
+
+def _as_uncollected(project: Project, static_root: Path, names: Iterable[str]) -> Finding:
+    name = project.name(static_root)
+    message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(names)}."
+    # As an entry of STATICFILES_DIRS, the directory would replace the apps' files with its old copies.
+    if copy := _find_collected_copy(project, static_root):
+        hint = (
+            f"{name!r} also has old output of collectstatic, such as {copy}. Move the files that the site needs into "
+            "an app's static/ or a directory in STATICFILES_DIRS, and delete the rest."
+        )
+        return Finding("E113", message, hint)
+    lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
+    if any(project.files.left_out(static_root)):
+        lines.append(adding(project, "INCLUDE", [static_root]))
+    return Finding("E113", message, f"To collect them from there, add to {project.file}:", lines)
+
+
+def _find_collected_copy(project: Project, static_root: Path) -> str:
+    """Return the name of a file in `static_root` that an app has, too; "" if there is none."""
+    sources = {Path(app.path, "static") for app in apps.get_app_configs()} - {static_root}
+    for path in sorted(static_root.rglob("[!.]*")):
+        name = path.relative_to(static_root).as_posix()
+        if any(os.path.isfile(source / name) for source in sources):
+            return name
+    return ""

@@ -6,7 +6,7 @@ import ast
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import filterfalse
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
+from litefs_django.deploy.review import debug_lines
 from litefs_django.deploy.review.file_checks import adding
 from litefs_django.deploy.review.findings import Finding, listing
 
@@ -160,17 +161,20 @@ class SettingsChecks:
             message = "DEBUG is true on the machines, so error pages show the code and the settings to visitors."
             yield Finding("E116", message, f"Add to {self._file}:", ["DEBUG = False"])
         paths = [Path(each) for each in self._shipped.with_debug if each.endswith(".py")]
-        places = [
-            f"{self._project.name(self._in_checkout(str(path)))}:{line}"
-            for path in paths
-            if path.is_relative_to(self._copy)
-            for line in _depending_on_debug(path, is_final=bool(self._shipped.base.get("DEBUG")))
-        ]
-        if places:
-            message = f"DEBUG is true while the site's settings load, and these lines use it: {listing(places)}."
-            read = self._unset("DEBUG|ENV|MODE|PROD")
-            hint = f"Turn it off with a variable in {self._env_file}{read}, or replace the line that sets it with:"
+        modules = {path: ast.parse(path.read_bytes()) for path in paths if path.is_relative_to(self._copy)}
+        variable = f"with a variable in {self._env_file}{self._unset('DEBUG|ENV|MODE|PROD')}"
+        # If DEBUG is false in the end, another module has chosen the values for production.
+        if self._shipped.base.get("DEBUG") and (places := self._places(debug_lines.sharing_the_condition(modules))):
+            message = f"The condition that leaves DEBUG true on the machines also chooses other settings: {places}."
+            hint = f"Select production {variable}. Or remove the condition, and set those values in {self._file}."
+            yield Finding("E116", message, hint)
+        elif places := self._places(debug_lines.reading_debug(modules)):
+            message = f"DEBUG is true while the site's settings load, and these lines use it: {places}."
+            hint = f"Turn it off {variable}, or replace the line that sets it with:"
             yield Finding("E116", message, hint, _DEBUG_ONLY_LOCALLY)
+
+    def _places(self, lines: Iterable[tuple[Path, int]]) -> str:
+        return listing(f"{self._project.name(self._in_checkout(str(path)))}:{line}" for path, line in lines)
 
     def _check_copies(self, name: str, old: object) -> Iterator[Finding]:
         """Find copies of a value that the machines' settings replace."""
@@ -271,15 +275,3 @@ def _differences(place: str, own: object, value: object) -> Iterator[str]:
             yield place
     elif own not in (value, None, "django.db.backends.sqlite3"):
         yield place
-
-
-def _depending_on_debug(path: Path, *, is_final: bool) -> Iterator[int]:
-    """Yield the lines that read DEBUG. If no other module of the site turns it off, also conditions that set it."""
-    for node in ast.walk(ast.parse(path.read_bytes())):
-        if isinstance(node, ast.Name) and node.id == "DEBUG" and isinstance(node.ctx, ast.Load):
-            yield node.lineno
-        elif is_final and isinstance(node, ast.If | ast.Assign):
-            source = ast.unparse(node)
-            is_derived = isinstance(node, ast.If) or re.search(r"\b\w*(ENV|MODE|PROD|DEV)", source)
-            if is_derived and re.search(r"^\s*DEBUG =", source, re.MULTILINE):
-                yield node.lineno
