@@ -21,16 +21,16 @@ class Console:
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
         self.may_repeat = True
+        self.verbosity = verbosity
         self._stdout = stdout
         self._stderr = stderr
-        self._verbosity = verbosity
         self._is_line_open = False
         self._lock = threading.Lock()
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
         began = time.monotonic()
-        if self._verbosity:
+        if self.verbosity:
             self._write(f"{title}...", is_line_open=True)
         outcome = "failed after "
         try:
@@ -40,7 +40,7 @@ class Console:
             outcome = "interrupted after "
             raise
         finally:
-            if self._verbosity:
+            if self.verbosity:
                 self._write(f" {outcome}{time.monotonic() - began:.1f} s", continues=True)
 
     def announce(self, domain: str, file: str) -> None:

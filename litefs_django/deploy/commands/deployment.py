@@ -87,13 +87,25 @@ class Deployment:
 
     def plan_deploy(self, *, keeps_serving: bool, updates_requirements: bool) -> None:
         clearance = self._check(None, replaces_secrets=True)
-        clearance.refusals.raise_if_any()
+        if clearance.builder is not None and self._console.verbosity > 1:
+            self._print_files(clearance.builder)
+        clearance.report(shows_all=True)
+        name = self._file.path.name
+        if clearance.refusals:
+            if self._must_write_settings(clearance):
+                self._console.note(
+                    f"A dry run writes no file. Run the command without --dry-run to get the generated settings as "
+                    f"{name}. While the problems below remain, it changes no machine."
+                )
+            raise DeployError(clearance.without_unwritten_file(str(clearance.refusals)))
         self._note_machines()
         replacing.check_deploy(self.cluster, self._console, is_dry_run=True)
         clearance.dns.announce()
         if self.cluster.newest is None:
+            writes = [] if self._is_saved else [f"Settings: the deploy writes the generated settings to {name}."]
             starts = f"Node starts: {installing.names(self.cluster.machines)}."
-            self._print_plan([starts, "Migrations: all that copied or restored data lacks."])
+            migrations = "Migrations: all that copied or restored data lacks."
+            self._print_plan([*writes, starts, migrations, "Files: --verbosity 2 prints all that the machines get."])
             return
         assert clearance.builder is not None
         release = self._pack(clearance, installing.cluster_secrets(self.cluster), updates_requirements)[0]
@@ -128,8 +140,11 @@ class Deployment:
             builder = clearance.builder
             with clearance.refusals.collecting():
                 data = self._find_data(builder.site, copies_data) if builder else None
-            if clearance.needs_editing:
+            if not clearance.refusals:
+                self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")
+            elif self._must_write_settings(clearance):
                 self._save("No machine was changed. Fix the problems below, and run the same command again.")
+            clearance.report(shows_all=False)
             clearance.refusals.raise_if_any()
             assert builder is not None
             self._note_machines()
@@ -138,7 +153,6 @@ class Deployment:
             clearance.dns.confirm()
             if data is not None and copies_data is None:
                 copies_data = console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
-            self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")
             clearance.dns.prove()
             site = builder.site
             secrets = installing.cluster_secrets(cluster)
@@ -309,9 +323,6 @@ class Deployment:
         clearance = Clearance(self._file, self._loaded, self.cluster, self._console, self._temporary)
         with self._console.step("Checking the site and the machines"):
             clearance.run(stack, is_new_site=self._is_new_site)
-        if stack is None and clearance.builder is not None:
-            self._print_files(clearance.builder)
-        clearance.report(shows_all=stack is None)
         clearance.check_secrets(has_consent=replaces_secrets)
         return clearance
 
@@ -333,6 +344,10 @@ class Deployment:
         if copies_data is None and not self._console.is_interactive:
             raise DeployError(f"Add --copy-data to start with {data}, or --no-copy-data to start without.")
         return data
+
+    def _must_write_settings(self, clearance: Clearance) -> bool:
+        """Return True if the owner needs the settings file to fix a refusal, and it does not exist yet."""
+        return not self._is_saved and (clearance.needs_editing or self._file.path.name in str(clearance.refusals))
 
     def _save(self, next_step: str) -> None:
         if not self._is_saved:

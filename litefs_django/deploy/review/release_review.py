@@ -126,7 +126,9 @@ class ReleaseReview:
         elif not requirements.source:
             message = "The project lists no dependencies, so the machines get only Django."
             self.findings.append(Finding("W113", message, "Write a requirements.txt."))
-        self.findings += [Finding("W113", text, "--dry-run prints what pip gets.") for text in requirements.warnings]
+        self.findings += [
+            Finding("W113", text, "--dry-run -v 2 prints what pip gets.") for text in requirements.warnings
+        ]
 
     def _check_directories(self) -> None:
         project = self._project

@@ -92,10 +92,17 @@ class Clearance:
 
     def report(self, *, shows_all: bool) -> None:
         """Print the warnings. Unless `shows_all`, only count those that the deployed release had, too."""
+        if self.refusals and self._console.verbosity < 2:
+            # They would bury the errors at each attempt.
+            if count := len(self.warnings) + len(self._lasting):
+                self._console.note(f"{count} warning{pluralize(count)}, which --verbosity 2 shows.")
+            return
         known = self.deployed.known_warnings if self.deployed and not shows_all else ()
         new = [text for text in self.warnings if digest(text) not in known]
         for text in (*new, *self._lasting):
-            self._console.note(f"Warning: {text}")
+            self._console.note(f"Warning: {self.without_unwritten_file(text)}")
+        if self.deployed is None and any(self._cluster.deploy.env_file in text for text in new):
+            self._note_missing_env_file()
         count = len(self.warnings) - len(new)
         if count:
             self._console.note(f"{count} known warning{pluralize(count)}, which --dry-run shows.")
@@ -103,6 +110,16 @@ class Clearance:
             self._console.note(text)
         if self.builder is not None:
             self.builder.known_warnings = sorted(map(digest, self.warnings))
+
+    def _note_missing_env_file(self) -> None:
+        deploy = self._cluster.deploy
+        if not exists(deploy.environment_path(self._file.project)):
+            self._console.note(f"There is no {deploy.env_file} yet. If you create it, add it to .gitignore.")
+
+    def without_unwritten_file(self, text: str) -> str:
+        """Return a hint that does not name the settings file, if that is not written yet. The owner would create it."""
+        path = self._file.path
+        return text if exists(path) else text.replace(path.name, "the generated settings")
 
     def _check_names(self) -> None:
         for machine in self._cluster.machines:

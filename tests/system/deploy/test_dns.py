@@ -99,7 +99,7 @@ def deploy_first(project: Project, machines: Machines) -> None:
     arguments = (*FIRST, "--dns=ddns", "--no-copy-data")
     assert f"Cannot read the records of {DOMAIN} at ddns: " in project.deploy(*arguments, code=1)
     project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\n{variables}")
-    settings = project.deploy(*arguments, "--dry-run").partition("==> litefs_settings.py <==\n")[2]
+    settings = project.deploy(*arguments, "--dry-run", "--verbosity=2").partition("==> litefs_settings.py <==\n")[2]
     project.write("litefs_settings.py", settings.partition("\n==> ")[0])
     project.replace("litefs_settings.py", f'["{DOMAIN}"]', f'["{DOMAIN}", "{WWW}"]')
 

@@ -57,7 +57,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     project.append(URLS, UPLOAD_VIEW + DISK_VIEWS)
     project.append(".gitignore", "data/")
     project.write("data/assets/first", "local")
-    printed = project.deploy(*FIRST, "--backup=file:///shared", "--dry-run")
+    printed = project.deploy(*FIRST, "--backup=file:///shared", "--dry-run", "--verbosity=2")
     project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data/assets"]')
     assert project.deploy(*FIRST, "--copy-data", "--noinput").endswith("Healthy.\n")

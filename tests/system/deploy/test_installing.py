@@ -30,7 +30,7 @@ def test_a_new_machine(project: Project, machines: Machines) -> None:
         lines.append(f"{name}=={version} --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}")
     project.write("requirements.txt", "\n".join(lines))
     project.append("mysite/settings.py", 'TIME_ZONE = "US/Eastern"')
-    printed = project.deploy(*FIRST, "--dry-run")
+    printed = project.deploy(*FIRST, "--dry-run", "--verbosity=2")
     project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["SCHEDULE"] = {"check": "2099-01-01 09:00"}')
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["BUILD"] = ["python manage.py collectstatic --noinput --link"]')

@@ -56,7 +56,7 @@ def test_refusals(project: Project, machines: Machines) -> None:
     assert refusal().startswith("A firewall drops connections to port 80 of web1")
     own = '{% extends "public.Caddyfile" %}{% block tls %}tls internal{% endblock %}'
     project.write("litefs_deploy/public.Caddyfile", own)
-    output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
+    output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run", "--verbosity=2")
     run(*machines.enter_network(1), "nft", "delete table inet t")
     assert all(f"==> {name} <==" in output for name in ("litefs_settings.py", "web1/Caddyfile", "start"))
 

@@ -232,7 +232,7 @@ def test_directories_are_copied_without_a_database(project: Project, machines: M
     machines.set_hosts({DOMAIN: [1]})
     machines.preinstall()
     machines.boot(1)
-    printed = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
+    printed = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run", "--verbosity=2")
     project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["DIRECTORIES"] = ["data"]')
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["BUILD"] += ["test -L data"]')

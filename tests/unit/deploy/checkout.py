@@ -19,6 +19,7 @@ from tests.released import FOURTH, unpack
 from tests.support.fork_server import FORKED
 
 FIRST = ("site.test", "root@127.0.0.1", "--balancer")
+VERBOSE = "--verbosity=2"  # a dry run prints the files, and a refusal the warnings
 _FACTS = """os=debian 13
 os_family=debian
 architecture=x86_64
@@ -68,7 +69,7 @@ class Result:
         return "The deploy would begin here." in self.refusal
 
     def file(self, name: str) -> str:
-        """Return a file that --dry-run has printed."""
+        """Return a file that a verbose dry run has printed."""
         return self.stdout.partition(f"==> {name} <==\n")[2].partition("\n==> ")[0].partition("\nWarning: ")[0]
 
 

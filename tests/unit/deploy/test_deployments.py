@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
-from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 
 @pytest.mark.slow
@@ -26,7 +26,9 @@ def test_staging(checkout: Checkout) -> None:
     assert 'shares LITEFS_DEPLOY["DOMAINS"] and' in checkout.deploy("--deployment=copy", *flush).refusal
     assert not (checkout.machine / "calls").exists()
 
-    result = checkout.deploy("staging.test", "staging@127.0.0.1", "--balancer", "--deployment=staging", "--dry-run")
+    result = checkout.deploy(
+        "staging.test", "staging@127.0.0.1", "--balancer", "--deployment=staging", "--dry-run", VERBOSE
+    )
     assert result.stderr == "Site: staging.test (litefs_settings_staging.py)\n"
     assert result.file("environment (without the values)").split() == ["TEST"]
     checkout.add({"litefs_settings_staging.py": result.file("litefs_settings_staging.py")})
@@ -65,7 +67,8 @@ def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})
     checkout.pretend_deployed("export API_KEY=hunter2\nexport SECRET_KEY=hunter2")
-    assert checkout.deploy("--dry-run").file("environment (without the values)").split() == ["API_KEY", "SECRET_KEY"]
+    names = checkout.deploy("--dry-run", VERBOSE).file("environment (without the values)")
+    assert names.split() == ["API_KEY", "SECRET_KEY"]
 
     checkout.add({".env.production": "API_KEY=new"})
     result = checkout.deploy("--noinput")

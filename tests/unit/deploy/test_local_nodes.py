@@ -99,6 +99,22 @@ def test_the_hints_can_be_pasted_in_their_order(tmp_path: Path, own: dict[str, A
     assert pasted["LITEFS_DEPLOY"] == expected
 
 
+def test_the_hints_for_files_and_tasks_end_their_problems(tmp_path: Path) -> None:
+    def summary() -> str:
+        site = LocalSite(tmp_path, tmp_path)
+        return findings.summarize(findings.of_settings(site), site)
+
+    subprocess.run(["git", "init", "--quiet", "--template=", tmp_path], check=True)
+    with override_settings(EXPORTS=tmp_path / "exports", CELERY_BROKER_URL="redis://queue.test/"):
+        text = summary()
+        assert all(part in text for part in ("E112", "W107"))
+        assert "litefs_settings.py" not in text  # it does not exist
+        pasted: dict[str, Any] = {}
+        exec("\n".join(line.strip() for line in text.splitlines() if line.startswith(" " * 6)), {}, pasted)
+        with override_settings(**pasted):
+            assert summary() == ""
+
+
 @pytest.mark.slow
 def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
@@ -115,7 +131,10 @@ def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
     storages = {"default": {"BACKEND": f"{__name__}.OwnStorage"}}
     with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media"):
         found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
-    assert found.lines == ['LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend(["media"])']
+    pasted: dict[str, Any] = {"LITEFS_DEPLOY": {}}
+    exec("\n".join(found.lines), pasted)
+    with override_settings(LITEFS_DEPLOY=pasted["LITEFS_DEPLOY"]):
+        assert LocalSite(tmp_path, tmp_path).shared == {"media": tmp_path / "media"}
 
 
 def test_an_application_that_imports_models_first(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from django.test import override_settings
 from litefs_django.deploy.local.disks import Disk
 from litefs_django.deploy.local.preparing import _not_uploads
 from tests.support.variants import slow
-from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 SETTINGS = "shop/settings.py"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
@@ -99,7 +99,7 @@ def test_the_hints_for_other_storages_change_no_url(checkout: Checkout) -> None:
     """
     urls = "/media/shop/editor/a /guarded/a /scans/a"
     assert checkout.printed_on_machine(START + code) == f"{urls} 403 403 404"
-    result = checkout.deploy(*FIRST)
+    result = checkout.deploy(*FIRST, VERBOSE)
     assert result.errors == {"E101"}
     checkout.follow(result)
     (line,) = re.findall(r'LITEFS_DEPLOY\["PUBLIC_UPLOADS"\] = .*', result.stdout)

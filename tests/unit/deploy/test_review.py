@@ -11,7 +11,7 @@ import pytest
 from litefs_django.deploy.packing.release import digest
 from tests.support.machine import ROOT
 from tests.support.variants import slow
-from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 SETTINGS = "shop/settings.py"
 MODELS = """
@@ -94,7 +94,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     checkout.add({"shop/models.py": scan, ".gitignore": "closed.py\nbuilt.css\nnotes.txt", "notes.txt": ""})
     checkout.add({"shop/static/built.css": "", "assets/site.css": "", ".env.production": "EMAIL_PASSWORD=a"})
     checkout.add({"shop/urls.py": "from django.contrib.auth import urls\nurlpatterns += urls.urlpatterns"})
-    result = checkout.deploy(*FIRST, "--base-settings=shop.online", REGION="west")
+    result = checkout.deploy(*FIRST, "--base-settings=shop.online", VERBOSE, REGION="west")
     assert result.errors == {"E101", "E111", "E112", "E113", "E114", "E117", "E119"}
     assert {"W112", "W120"} <= result.warnings
     assert "these settings differ: REGION, REGISTRATION_OPEN." in result.refusal
@@ -102,9 +102,9 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
 
     checkout.follow(result)
     checkout.add({"litefs_settings.py": ON_DISK})
-    result = checkout.deploy(*FIRST, "--dry-run", REGION="west")
+    result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, REGION="west")
     assert result.refusal == ""
-    assert result.warnings == {"W004", "W103", "W107", "W108", "W110", "W112", "W114", "W120"}
+    assert result.warnings == {"W103", "W107", "W108", "W110", "W112", "W114", "W120"}
     assert "keeps data, var/exports" in result.stdout, re.findall("W103.*", result.stdout)
     assert "notes.txt" not in result.file("files of the project")
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
@@ -117,7 +117,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
     admin = "a@site.test" if django.VERSION >= (6,) else ("A", "a@site.test")
     checkout.add({SETTINGS: f"ADMINS = [{admin!r}]"})
     for arguments in ([], ["--noinput"]):
-        result = checkout.deploy(*FIRST, "--dry-run", *arguments)
+        result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, *arguments)
         assert '\n# LITEFS["ALERTS"]["MAIL_ADMINS"] = True' in result.file("litefs_settings.py")
         assert "Nobody gets a message" in result.stdout
         assert 'SERVER_EMAIL = "noreply@site.test"' in result.stdout
@@ -129,7 +129,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
     assert "may reach nobody. Many mail services reject the sender: SERVER_EMAIL" in printed
 
     checkout.add({"litefs_settings.py": "\n".join(re.findall(r"\w+_EMAIL = .*", printed))})
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert result.warnings.isdisjoint({"W051", "W112", "W114"})
     assert "[raft]" in result.file("install")
     code = """
@@ -142,7 +142,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
 @pytest.mark.slow
 def test_alert_urls_stay_secret(checkout: Checkout) -> None:
     checkout.add({".env.production": "LITEFS_ALERT_URLS='json://a.test/hunter2 , json://b.test/hunter2'"})
-    result = checkout.deploy(*FIRST, "--dry-run")
+    result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
     assert "[raft,alerts]" in result.file("install"), result.refusal
     assert "W114" not in result.warnings
     assert "hunter2" not in result.stdout + result.stderr
@@ -239,7 +239,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}'})
     checkout.add({"shop/static/built.css": "", "shop/templates/built.css": "", ".gitignore": "built.css"})
     checkout.pretend_deployed(by_old_code=True)
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
     assert '.extend(["shop/static", "shop/templates"])' in result.stdout
     assert "shop/static/built.css" in result.file("files of the project")
@@ -291,7 +291,7 @@ def test_a_build_that_git_ignores(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST)
     assert result.errors == {"E111"}
     checkout.follow(result)
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
 
 
@@ -319,7 +319,7 @@ def test_package_in_src(checkout: Checkout) -> None:
     path = f"{checkout.path}/src:{ROOT}"
     assert "No module named 'forgotten'" in checkout.deploy(*FIRST, PYTHONPATH=path).refusal
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["src/forgotten.py", "src/*.mo"]'})
-    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    result = checkout.deploy("--dry-run", VERBOSE, PYTHONPATH=path)
     assert result.errors == {"E102"}
     assert '="$release"/site/src:' in result.file("run")
 
@@ -336,7 +336,7 @@ def test_assets_beside_the_project(checkout: Checkout) -> None:
     (checkout.path / "frontend").symlink_to("../frontend")
     checkout.add({SETTINGS: 'STATICFILES_DIRS, TEMPLATES[0]["DIRS"] = ["frontend/dist"], ["frontend/pages"]'})
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["frontend"]'})
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert not result.refusal
     assert "frontend/dist/a.js" in result.file("files of the project")
 

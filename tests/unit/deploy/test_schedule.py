@@ -6,7 +6,7 @@ import pytest
 
 from litefs_django.deploy.common.schedule import in_zone
 from tests.support.requirements import require_program
-from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 ZONE = 'TIME_ZONE = "America/Los_Angeles"'
 
@@ -33,7 +33,7 @@ def test_a_new_deployment(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SCHEDULE"] = {"clearsessions": "2099-01-01 09:00"}'})
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SCHEDULE"]["pdfs"] = "2001-01-01"'})
     checkout.add({"shop/management/commands/pdfs.py": "raise OSError('only the machines have this library')"})
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert "OnCalendar=2099-01-01 09:00 America/Los_Angeles\n" in result.stdout
     assert '"clearsessions" runs next on Thu 2099-01-01 09:00 PST.' in result.stdout
     assert 'Warning: "pdfs" never runs' in result.stdout
@@ -51,6 +51,6 @@ def test_an_existing_deployment_is_told(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": ZONE})
     checkout.use_old_settings_file()
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SCHEDULE"] = {"clearsessions": "09:00"}'})
-    result = checkout.deploy("--dry-run")
+    result = checkout.deploy("--dry-run", VERBOSE)
     assert "OnCalendar=09:00\n" in result.stdout
     assert 'LITEFS_DEPLOY["SCHEDULE"] |= {"clearsessions": "09:00 America/Los_Angeles"}' in result.stdout

@@ -162,5 +162,10 @@ class Owner:
             return {"names": names, "are_additions": False, "obstacles": [], "has_later_migrations": False}
 
         return SimpleNamespace(
-            find_pending=find_pending, builder=builder, deployed=None, refusals=Refusals(), needs_editing=False, dns=dns
+            find_pending=find_pending,
+            builder=builder,
+            deployed=None,
+            refusals=Refusals(),
+            dns=dns,
+            report=lambda shows_all: None,
         )

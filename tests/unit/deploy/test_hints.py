@@ -1,0 +1,257 @@
+"""Applies each hint of a deploy that prints code, and compares the site before and after.
+
+tests/unit/repository/test_hints_with_code.py fails if a hint has no test.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout, Result
+
+SETTINGS = "shop/settings.py"
+MACHINES = "litefs_settings.py"
+GENERATED = """
+    import os
+    from litefs_django.deploy.node_settings import configure_machine
+    from shop.settings import *
+    LITEFS_DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": "root@127.0.0.1"}, "BALANCER": True, "INCLUDE": []}
+    configure_machine(globals(), databases={"default": "db.sqlite3"}, uploads="directory")
+"""
+MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
+MODELS = """
+    from django.core.files.storage import FileSystemStorage
+    from django.db import models
+    class Invoice(models.Model):
+        pdf = models.FileField(upload_to="invoices")
+"""
+WAGTAIL = {"wagtail/__init__.py": "", "wagtail/documents/__init__.py": ""}
+VARIABLES = {"EMAIL_PASSWORD": "a", "SHOP_KEY": "k" * 50}
+DESCRIBE = """
+    import json, re
+    from django.contrib.staticfiles import finders
+    from django.test import Client
+    values = {name: getattr(settings, name) for name in dir(settings) if name.isupper()}
+    values["SHARED"] = sorted(settings.ONLINE_LITEFS.pop("SHARED_DIRECTORIES", ()))
+    for name in ("LITEFS_DEPLOY", "ONLINE_LITEFS"):
+        values |= values.pop(name)
+    names = {name for finder in finders.get_finders() for name, _ in finder.list([])}
+    client = Client(headers={"host": "site.test"})
+    print(json.dumps({
+        "settings": {name: re.sub(" at 0x[0-9a-f]+", "", repr(value)) for name, value in values.items()},
+        "static": {name: finders.find(name) for name in names},
+        "pages": [client.get(url, secure=True).status_code for url in ("/admin/", "/admin/login/", "/missing/")],
+    }))
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """`hints` has "FUNCTION ID" for each hint. They may change only the settings, or keys of LITEFS*, in `changes`.
+
+    `values` has a part of a setting's new value.
+    """
+
+    files: Mapping[str, str]
+    hints: set[str]
+    changes: str
+    values: Mapping[str, str] = field(default_factory=dict)
+    prepare: Callable[[Checkout], None] = lambda checkout: checkout.add({MACHINES: GENERATED})
+
+
+def with_old_settings_file(checkout: Checkout) -> None:
+    checkout.use_old_settings_file()
+    checkout.add({MACHINES: 'del LITEFS_DEPLOY["INCLUDE"], LITEFS["ALERTS"]'})  # format 3 has neither
+    checkout.add({MACHINES: 'LITEFS_DEPLOY["SCHEDULE"] = {"clearsessions": "09:00"}'})
+
+
+CASES = {
+    "files": Case(
+        files={
+            SETTINGS: """
+                MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/static/media/"
+                STATIC_ROOT = COMPRESS_ROOT = BASE_DIR / "assets"
+                EXPORTS = BASE_DIR / "exports"
+                JOBS = {"url": f"sqlite:///{BASE_DIR}/jobs.db"}
+                DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}
+                if (BASE_DIR / "shop/closed.py").exists():
+                    from .closed import *
+            """,
+            "shop/models.py": f'{MODELS}        scan = models.FileField(storage=FileSystemStorage("scans", "/scans/"))',
+            "shop/closed.py": "IS_OPEN = False",
+            "shop/static/built.css": "",
+            "assets/site.css": "",
+            ".gitignore": "closed.py\nbuilt.css",
+        },
+        hints={
+            "_as_lost_files E112",
+            "_as_lost_storage E101",
+            "_as_uncollected E113",
+            "_check_copies E117",
+            "_check_databases E101",
+            "_check_sources E114",
+            "check_left_out E111",
+            "check_uploads E121",
+            "check_written E112",
+        },
+        changes="COMPRESS_ROOT DATABASES DIRECTORIES INCLUDE JOBS MEDIA_URL ONLINE_NAMES SHARED SHARED_DIRECTORIES "
+        "STATICFILES_DIRS",
+        values={"JOBS": "sqlite:///data/jobs.db", "SHARED": "['MEDIA_ROOT', 'exports', 'scans']"},
+    ),
+    "services": Case(
+        files={
+            SETTINGS: f"""
+                {MEDIA}
+                INSTALLED_APPS += ["wagtail.documents", "rest_framework"]
+                SECRET_KEY = os.environ["SHOP_KEY"]
+                SITE_URL = "http://localhost:8000/shop/"
+                CELERY_BROKER_URL = "redis://localhost:6379/0"
+                PAYMENTS = "sandbox" if DEBUG else "live"
+                if "MAILERS" not in globals():
+                    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+            """,
+            "shop/production.py": 'from .settings import *\nREGION = "west"',
+            "shop/views.py": "from django.core.mail import send_mail",
+            MACHINES: 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True\nDEBUG = True',
+            **WAGTAIL,
+        },
+        hints={
+            "_check_copies E117",
+            "_check_debug E116",
+            "_check_delivery W112",
+            "_check_documents W111",
+            "_check_local_urls W120",
+            "_check_module E115",
+            "_check_requirements E125",
+            "check_local_servers E119",
+            "check_workers W107",
+        },
+        changes="DEBUG DEFAULT_FROM_EMAIL MAILERS EMAIL_BACKEND EMAIL_HOST EMAIL_HOST_PASSWORD EMAIL_HOST_USER "
+        "EMAIL_PORT EMAIL_USE_TLS PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
+        "SERVER_EMAIL SITE_URL WORKERS",
+        values={"PAYMENTS": "live", "SECRET_KEY_FALLBACKS": "generated", "SITE_URL": "https://site.test/shop/"},
+    ),
+    "an old settings file": Case(
+        prepare=with_old_settings_file,
+        files={
+            SETTINGS: f"""
+                {MEDIA}
+                TIME_ZONE = "Asia/Tokyo"
+                LITEFS = {{"ENABLED": False, "WRITES": ["/api/*"]}}
+            """,
+            "shop/static/built.css": "",
+            ".gitignore": "built.css",
+        },
+        hints={
+            "_check_access W110",
+            "_check_replaced W117",
+            "check_alerts W114",
+            "check_left_out W102",
+            "check_schedule W118",
+        },
+        changes="ALERTS INCLUDE SCHEDULE STORAGES WRITES",
+        values={"SCHEDULE": "09:00 Asia/Tokyo", "WRITES": "/api/*"},
+    ),
+    "uploads outside of the project": Case(
+        files={
+            SETTINGS: 'MEDIA_ROOT, MEDIA_URL = "/srv/media", "/media/"\nINSTALLED_APPS += ["wagtail.documents"]',
+            MACHINES: 'WAGTAILDOCS_SERVE_METHOD = "redirect"',
+            **WAGTAIL,
+        },
+        hints={"_check_directories", "_check_documents E121", "check_foreign_storages E124"},
+        changes="MEDIA_ROOT WAGTAILDOCS_SERVE_METHOD",
+    ),
+}
+
+
+def hints_of(result: Result) -> list[tuple[str, str, list[str]]]:
+    """Return the id, the text and the code of each warning and each error."""
+    found = []
+    for text in re.findall(r"^\S.*(?:\n\t.*)*", result.stdout + result.refusal, re.MULTILINE):
+        code = re.match(r"(?:Warning: )?\(litefs_django\.(\w+)\)", text)
+        lines = re.findall(r"^\t    (.*)", text, re.MULTILINE)
+        if code or lines:
+            found.append((code[1] if code else "", text, lines))
+    return found
+
+
+def apply(checkout: Checkout, hint: str, lines: list[str]) -> None:
+    """Do what the words of the hint say."""
+    code = "\n".join(lines)
+    if "Replace the import" in hint:
+        replace(checkout, MACHINES, "from shop.settings import *", code)
+    elif "replace the line that sets it" in hint:
+        replace(checkout, SETTINGS, "DEBUG = True", code)
+    elif "dependencies for production" in hint:
+        checkout.add({"requirements.txt": code})
+    elif lines:
+        assert MACHINES in hint
+        checkout.add({MACHINES: code})
+
+
+def replace(checkout: Checkout, name: str, old: str, new: str) -> None:
+    path = checkout.path / name
+    path.write_text(path.read_text().replace(old, new, 1))
+
+
+def describe(checkout: Checkout) -> Any:
+    return json.loads(checkout.printed_on_machine(DESCRIBE, **VARIABLES))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_hints_end_their_problems_and_change_nothing_else(checkout: Checkout, case: Case) -> None:
+    case.prepare(checkout)
+    checkout.add(dict(case.files))
+    checkout.add({".env.production": "\n".join(f"{name}={value}" for name, value in VARIABLES.items())})
+    before = describe(checkout)
+    hints = hints_of(checkout.deploy(*FIRST, "--dry-run", VERBOSE, **VARIABLES))
+    codes = {each.partition(" ")[2] for each in case.hints}
+    assert {code for code, _, lines in hints if lines} == codes
+    for _, text, lines in hints:
+        apply(checkout, text, lines)
+    checkout.add({".env.production": "LITEFS_HEARTBEAT_URL=https://monitor.test/"})  # as the words of W114 ask
+
+    result = checkout.deploy("--dry-run", **VARIABLES)
+    assert result.refusal == ""
+    assert result.warnings.isdisjoint(codes), result.stdout
+    after = describe(checkout)
+    assert after["pages"] == before["pages"] == [302, 200, 404]
+    assert after["static"].items() >= before["static"].items()
+    changed = {name for name, _ in before["settings"].items() ^ after["settings"].items()}
+    assert changed <= set(case.changes.split())
+    for name, part in case.values.items():
+        assert part in after["settings"][name]
+
+
+@pytest.mark.slow
+def test_old_output_of_collectstatic_gets_no_code(checkout: Checkout) -> None:
+    """In STATICFILES_DIRS, it would give the admin the files of an old Django."""
+    checkout.add({SETTINGS: 'STATIC_ROOT = BASE_DIR / "collected"', "collected/site.css": ""})
+    checkout.add({"collected/admin/css/base.css": "/* old */"})
+    ((code, text, lines),) = hints_of(checkout.deploy(*FIRST, "--dry-run"))
+    assert (code, lines) == ("E113", [])
+    assert "old output of collectstatic, such as admin/css/base.css" in text
+
+
+@pytest.mark.slow
+def test_the_line_that_silences_a_check(checkout: Checkout) -> None:
+    checkout.add({MACHINES: f"{GENERATED}    DEBUG = True"})
+    (line,) = re.findall("SILENCED_SYSTEM_CHECKS = .*", checkout.deploy(*FIRST, "--dry-run").refusal)
+    assert "E126" in line  # the site has silenced that before
+    checkout.add({MACHINES: line})
+    assert checkout.deploy("--dry-run").refusal == ""
+
+
+@pytest.mark.slow
+def test_the_line_for_a_missing_media_root(checkout: Checkout) -> None:
+    checkout.add({MACHINES: GENERATED.replace('"directory"', '"database"')})
+    line = checkout.deploy("move-uploads").refusal.splitlines()[1].strip()
+    replace(checkout, MACHINES, "\nconfigure_machine(", f"\n{line}\nconfigure_machine(")
+    assert "MEDIA_ROOT" not in checkout.deploy("move-uploads").refusal

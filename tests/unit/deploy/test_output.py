@@ -1,0 +1,58 @@
+"""What a first deploy prints, and what it leaves out."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
+
+SETTINGS = "shop/settings.py"
+FILE = "litefs_settings.py"
+
+
+def test_the_first_dry_run_of_a_new_project(checkout: Checkout) -> None:
+    result = checkout.deploy(*FIRST, "--dry-run")
+    assert len(result.stdout.splitlines()) <= 25
+    assert result.warnings == {"W108", "W114"}  # no backup, and no alerts
+    assert result.stdout.count("Warning: ") == 2
+    assert "There is no .env.production yet." in result.stdout
+    assert [line for line in result.stdout.splitlines() if FILE in line] == [
+        f"  Settings: the deploy writes the generated settings to {FILE}."
+    ]
+
+
+@pytest.mark.slow
+def test_an_error_stands_last_and_alone(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'SIMPLE_JWT = {"SIGNING_KEY": SECRET_KEY}'})
+    result = checkout.deploy(*FIRST, "--dry-run")
+    assert "Warning: " not in result.stdout
+    assert "2 warnings, which --verbosity 2 shows.\nA dry run writes no file." in result.stdout
+    assert result.refusal.endswith('add to the generated settings:\n\t    SIMPLE_JWT["SIGNING_KEY"] = SECRET_KEY\n')
+    assert FILE not in result.refusal
+    assert not (checkout.path / FILE).exists()
+
+    result = checkout.deploy(*FIRST, VERBOSE)
+    assert result.warnings == {"W108", "W114"}
+    assert f"add to {FILE}:" in result.refusal
+    assert (checkout.path / FILE).exists()
+
+
+@pytest.mark.slow
+def test_a_refusal_writes_the_settings_only_if_it_names_them(checkout: Checkout) -> None:
+    checkout.add({"../machine/facts": "listeners=80:nginx"})
+    result = checkout.deploy(*FIRST, VERBOSE)
+    assert "nginx listens" in result.refusal
+    assert FILE not in result.stdout + result.refusal
+    assert not (checkout.path / FILE).exists()
+
+    checkout.add({SETTINGS: 'CSRF_TRUSTED_ORIGINS = [] if "NODE" not in os.environ else ["site.test"]'})
+    assert f"The check ran with {FILE}" in checkout.deploy(*FIRST).refusal
+    assert (checkout.path / FILE).exists()
+
+
+@pytest.mark.slow
+def test_a_warning_names_its_cause(checkout: Checkout) -> None:
+    checkout.add({"shop/templates/index.html": "{% cache 60 menu %}", "jobs/daily.py": "user.email_user('a', 'b')"})
+    printed = checkout.deploy(*FIRST, "--dry-run").stdout
+    assert "shop/templates/index.html uses this cache." in printed
+    assert "The site sends mail because of jobs/daily.py." in printed

@@ -1,0 +1,62 @@
+"""Each hint that prints code has a test that applies it."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+
+from tests.support.machine import ROOT
+from tests.unit.deploy.test_hints import CASES
+
+_ASSIGNMENT = re.compile(r"\b[A-Z][A-Z_]{3,}(\[\S*\])* [+|]?= ")
+# The hints that are not in CASES, with the test that applies each.
+OTHER_TESTS = {
+    "_as_uploads_on_disk W006": "test_a_default_storage_that_stays_on_the_disk",
+    "_check_ipv6": "test_a_later_machine_with_ipv6",
+    "_check_unsigned_storages W110": "test_the_hints_for_other_storages_change_no_url",
+    "_check_variables": "test_one_refusal_whose_lines_are_enough",
+    "_check_written": "test_the_hints_for_files_and_tasks_end_their_problems",
+    "_describe": "test_uploads_are_imported_once",  # only compares the line
+    "_sort_findings": "test_the_line_that_silences_a_check",
+    "as_replaced_engine W117": "test_the_recipe_for_an_own_engine",
+    "fix": "test_links_in_stored_text_and_their_fix",
+    "package_warnings": "test_the_hints_for_packages",
+    "summarize": "test_the_hints_can_be_pasted_in_their_order",
+    "with_shared_uploads": "test_the_line_for_a_missing_media_root",
+}
+# These have a setting only as an example, or in the code that they edit.
+NO_HINTS = {"_first_arguments", "_place_for_options", "without_machines"}
+
+
+def hints_with_code() -> Iterator[str]:
+    """Yield "FUNCTION ID" for each Finding with lines, and the name of each other function that prints a setting."""
+    for path in (*ROOT.glob("litefs_django/deploy/**/*.py"), *ROOT.glob("litefs_django/checks/*.py")):
+        source = path.read_text()
+        if "Finding(" not in source and not re.search(f"[\"'].*{_ASSIGNMENT.pattern}", source):
+            continue
+        for function in ast.walk(ast.parse(source)):
+            if isinstance(function, ast.FunctionDef):
+                yield from _hints_in(function)
+
+
+def _hints_in(function: ast.FunctionDef) -> list[str]:
+    nodes = list(ast.walk(function))
+    calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding"]
+    codes = [call.args[0] for call in calls if len(call.args) + len(call.keywords) > 3]
+    if codes:
+        return [f"{function.name} {it.value!s}" if isinstance(it, ast.Constant) else function.name for it in codes]
+    texts = [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)]
+    return [function.name] if any(map(_ASSIGNMENT.search, texts)) else []
+
+
+def test_each_hint_has_a_test() -> None:
+    tested = {hint for case in CASES.values() for hint in case.hints}.union(OTHER_TESTS)
+    # A function may compute the id.
+    tested |= {hint.partition(" ")[0] for hint in tested}
+    assert set(hints_with_code()) - tested - NO_HINTS == set()
+
+
+def test_the_other_tests_exist() -> None:
+    sources = "".join(path.read_text() for path in ROOT.glob("tests/**/test_*.py"))
+    assert [name for name in OTHER_TESTS.values() if f"def {name}(" not in sources] == []
