@@ -145,7 +145,6 @@ def test_each_kind_of_damage_on_a_replica(make_cluster: MakeCluster) -> None:
     wait_until_healthy(replica)
 
 
-@pytest.mark.slow
 def test_fixed_primary_keeps_its_data(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(2, election="static", tables=False)
     primary, replica = start_with_tables(cluster), cluster.replica

@@ -28,8 +28,6 @@ from tests.support.node import DATABASE, Node
 from tests.support.plain import damage_index, make_file, names_in, select, write
 from tests.support.variants import exhaustive
 
-pytestmark = pytest.mark.slow
-
 
 def files(directory: Path) -> list[str]:
     return sorted(os.listdir(directory))
@@ -74,11 +72,13 @@ def test_a_copy(filled: Cluster, out: Path, index: int, role: str) -> None:
     filled.wait_equal()
 
 
+@pytest.mark.slow
 def test_by_file_name_with_verbosity_0(filled: Cluster, out: Path) -> None:
     assert succeed(filled.primary, "litefs_export", DATABASE, out / "copy", "-v", "0") == ""
     assert names_in(out / "copy") == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_the_printed_position_is_the_copy_s(filled: Cluster, out: Path, load: Load) -> None:
     """Four processes write one name per transaction, so that the number of names shows the position."""
     write(filled.primary, "CREATE TABLE cluster_author (id INTEGER PRIMARY KEY, name)")
@@ -94,6 +94,7 @@ def test_the_printed_position_is_the_copy_s(filled: Cluster, out: Path, load: Lo
         assert len(select(file, "SELECT name FROM cluster_author")) == int(txid, 16) - position.txid > 0
 
 
+@pytest.mark.slow
 def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connection: DjangoConnections) -> None:
     """Each step of the copy waits until the replica has another transaction, at the start and the end of the file."""
     grow(filled, 3_000_000)
@@ -113,6 +114,7 @@ def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connecti
     assert set(names_in(file)) >= set(steps)
 
 
+@pytest.mark.slow
 def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_connection: DjangoConnections) -> None:
     """Its file can contain uncommitted pages, so the copy needs a read transaction."""
     make_file(pair.primary.database(), "a", before="PRAGMA journal_mode = DELETE")
@@ -122,6 +124,7 @@ def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_conn
     assert copy_live(django_connection(pair.primary), out / "copy", progress) is None
 
 
+@pytest.mark.slow
 def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None:
     file = out / "copy"
     file.write_text("precious")
@@ -139,6 +142,7 @@ def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None
     assert files(out) == ["copy"]
 
 
+@pytest.mark.slow
 def test_a_link_stays_a_link(filled: Cluster, out: Path) -> None:
     (out / "latest").symlink_to("monday")
     succeed(filled.primary, "litefs_export", "default", out / "latest")
@@ -159,6 +163,7 @@ def refused(node: Node, file: Path, reason: str) -> None:
     assert (files(file.parent) if file.parent.is_dir() else None) == there
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner")
 @pytest.mark.parametrize("name", ["planted", "planted/precious", "mine"])
 def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
@@ -172,6 +177,7 @@ def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
     assert (out / "elsewhere" / "precious").read_text() == "precious"
 
 
+@pytest.mark.slow
 def test_invalid_targets(filled: Cluster, out: Path) -> None:
     node = filled.primary
     refused(node, node.mount / "copy", 'is in LITEFS["MOUNT_PATH"]')
@@ -182,6 +188,7 @@ def test_invalid_targets(filled: Cluster, out: Path) -> None:
     refused(node, out / "in the way", "exists and is not a file")
 
 
+@pytest.mark.slow
 def test_a_damaged_database(filled: Cluster, out: Path) -> None:
     damage_index(filled.primary.database())
     (out / "copy").write_text("precious")
@@ -190,6 +197,7 @@ def test_a_damaged_database(filled: Cluster, out: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_no_room(filled: Cluster, out: Path) -> None:
     """A limit on the size of files stands for a full disk: SQLite gets the same kind of error."""
     grow(filled, 3_000_000)
@@ -202,6 +210,7 @@ def test_no_room(filled: Cluster, out: Path) -> None:
     assert files(out) == ["copy"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
     grow(filled, 3_000_000)
@@ -216,6 +225,7 @@ def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
         assert names_in(file) == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
 def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     grow(filled, 25_000_000)
@@ -237,6 +247,7 @@ def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     assert files(out) == ["copy"]
 
 
+@pytest.mark.slow
 def test_litefs_dies(filled: Cluster, out: Path) -> None:
     grow(filled, 25_000_000)
     node, file = filled.replica, out / "copy"
@@ -249,18 +260,21 @@ def test_litefs_dies(filled: Cluster, out: Path) -> None:
     assert files(out) == []
 
 
+@pytest.mark.slow
 def test_two_exports_to_one_file(filled: Cluster, out: Path) -> None:
     with AtomicFile(out / "copy"):
         refused(filled.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")
     succeed(filled.primary, "litefs_export", "default", out / "copy")
 
 
+@pytest.mark.slow
 def test_nothing_to_copy(pair: Cluster, out: Path) -> None:
     for node in pair.nodes:
         refused(node, out / "copy", f"Node {node.name!r} does not have database 'default' (db.sqlite3) yet.")
         assert not node.database().exists()
 
 
+@pytest.mark.slow
 def test_no_litefs(filled: Cluster, out: Path) -> None:
     node = filled.replica
     node.kill()

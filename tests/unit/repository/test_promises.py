@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Iterable
+from importlib import import_module
 
 import pytest
 
@@ -47,6 +49,36 @@ def test_ci_runs_the_listed_tests(page: str) -> None:
         assert found, f"{file} has no {name}"
         assert "@pytest.mark.exhaustive" not in found[0], name
         assert not re.search("pytestmark = .*exhaustive", head), name
+
+
+def has_later_stage(marks: Iterable[pytest.Mark | pytest.MarkDecorator]) -> bool:
+    return any(mark.name in ("slow", "exhaustive") for mark in marks)
+
+
+def is_in_tox_run(file: str, name: str) -> bool:
+    """True if `tox run` runs at least one variant of this test."""
+    if not file.startswith(("unit/", "mount/", "cluster/")):
+        return False
+    module = import_module("tests." + file.removesuffix(".py").replace("/", "."))
+    marks = []
+    for owner in (module, getattr(module, name)):
+        found = getattr(owner, "pytestmark", [])
+        marks += found if isinstance(found, list) else [found]
+    for mark in marks:
+        if mark.name == "parametrize" and all(has_later_stage(getattr(value, "marks", [])) for value in mark.args[1]):
+            return False
+    return not has_later_stage(marks)
+
+
+def test_each_promise_has_a_test_in_tox_run() -> None:
+    table = PROMISES.partition("| promise | in `tox run` |")[2].partition("\n\n")[0]
+    rows = table.splitlines()[2:]
+    assert rows
+    for row in rows:
+        promise, cell = row.split("|")[1:3]
+        tests = re.findall(r"`(\S+)::(\w+)`", cell)
+        assert tests, promise
+        assert [test for test in tests if not is_in_tox_run(*test)] == [], promise
 
 
 def test_each_kind_of_the_soak_test_has_a_case() -> None:
