@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tarfile
+from importlib import metadata
 from pathlib import Path
 
 from litefs_django._litefs.system import system_calls
@@ -20,6 +21,9 @@ RELEASES = (
 FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
 LAST = RELEASES[-1]
 NEWEST_REFUSED = RELEASES[-2]
+
+# The releases need these, and this version does not.
+FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"',)
 
 # The first release needs system calls that conda-forge's Python lacks.
 _SYSTEM_CALLS = """
@@ -41,6 +45,18 @@ def unpack(release: str, directory: Path) -> Path:
     with tarfile.open(Path(__file__).with_name(f"{release}.tar.xz")) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
         archive.extractall(directory)
+    _write_metadata(directory)
     if release == FIRST and not hasattr(os, "memfd_create"):
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(system_calls.__file__))
     return directory
+
+
+def _write_metadata(directory: Path) -> None:
+    """A release's litefs_deploy gives the machines the requirements in the first metadata on the path."""
+    installed = metadata.distribution("litefs-django")
+    lines = ["Metadata-Version: 2.1", "Name: litefs-django", f"Version: {installed.version}"]
+    lines += [f"Requires-Dist: {each}" for each in (*(installed.requires or ()), *FORMER_REQUIREMENTS)]
+    lines += [f"Provides-Extra: {each}" for each in installed.metadata.get_all("Provides-Extra", ())]
+    info = directory / f"litefs_django-{installed.version}.dist-info"
+    info.mkdir(exist_ok=True)
+    (info / "METADATA").write_text("".join(f"{line}\n" for line in lines))

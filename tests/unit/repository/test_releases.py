@@ -126,6 +126,23 @@ def test_each_archive_is_listed() -> None:
     assert {path.name.removesuffix(".tar.xz") for path in archives} == set(RELEASES)
 
 
+def test_a_release_deploys_the_packages_that_it_needs(tmp_path: Path) -> None:
+    """Otherwise, its nodes refuse to start in tests/system/deploy."""
+    code = """
+import io, zipfile
+from litefs_django._litefs.install import extras
+from litefs_django.deploy.packing.own_package import make_wheel
+wheel = zipfile.ZipFile(io.BytesIO(make_wheel()))
+(fields,) = [wheel.read(name).decode() for name in wheel.namelist() if name.endswith("/METADATA")]
+for extra, names in extras._EXTRAS.items():
+    for name in names:
+        assert f'{extras.REQUIREMENTS[name]}; extra == "{extra}"' in fields, name
+"""
+    command = [sys.executable, "-c", code]
+    ended = subprocess.run(command, cwd=unpack(LAST, tmp_path), capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+
+
 def test_the_package_names_no_commit() -> None:
     """It names the number of a format instead (CONTRIBUTING.md)."""
     package = ROOT / "litefs_django"
