@@ -114,3 +114,18 @@ async def test_a_response_after_the_visitor_has_left_is_closed(monkeypatch: pyte
         await asyncio.wait([forwarding])
         with suppress(ConnectionResetError):
             assert await reader.read() == b""
+
+
+async def test_a_burst_leaves_few_connections_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_client, "_MAX_UNUSED", 2)
+    monkeypatch.setattr(http_client, "_pool", pool := http_client._Pool())
+    async with running_primary() as primary:
+        requests = [(asyncio.create_task(primary.forward()), *await primary.accept()) for _ in range(3)]
+        for forwarding, _, writer in requests:
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+            await forwarding
+        (key,) = pool._idle
+        kept = len(pool._idle[key])
+        pool.close_older(key, 0)
+        assert kept == 2
+        assert [await reader.read() for _, reader, _ in requests] == [b""] * 3
