@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -19,6 +19,9 @@ from django.conf import settings
 from django.core import mail
 from django.core.cache import DEFAULT_CACHE_ALIAS, cache, caches
 from django.urls import get_resolver
+
+from litefs_django._litefs.config.directories import real_mount_path
+from litefs_django.checks.base import valid_settings
 
 _CACHE = re.compile(
     rb"""
@@ -41,6 +44,7 @@ _MAIL = re.compile(
 _ON_REQUEST = ("django", "litefs_django", "ninja", "rest_framework")
 _SKIPPED_DIRECTORY = re.compile(r"\..*|tests?|migrations|static|locale|node_modules|(site|dist)-packages|__pycache__")
 _SOURCE_FILE = re.compile(r"(?!tests?[_.]|conftest\.).*\.(py|html?|txt|xml|jinja2?|j2)")
+_MAX_SIZE = 1 << 20  # bytes that are read of a file; a larger one is data
 
 
 def cache_user(alias: str) -> str:
@@ -77,25 +81,45 @@ def mail_sender() -> str:
 
 def _find_file(matches: Callable[[bytes], object]) -> str:
     """Return the first module or template of the project or its apps that matches, like "shop/views.py"."""
-    for root in _roots():
-        for path in _source_files(root):
-            try:
-                source = path.read_bytes()
-            except OSError:  # a broken link, or a file of another user
-                continue
-            if matches(source):
+    data = _data_directories()
+    for root in _roots(data):
+        for path in _source_files(root, data):
+            if matches(_read(path)):
                 return path.relative_to(root.parent).as_posix()
     return ""
 
 
-def _roots() -> list[Path]:
+def _read(path: Path) -> bytes:
+    if not os.path.isfile(path):  # opening a named pipe would block
+        return b""
+    try:
+        with path.open("rb") as file:
+            return file.read(_MAX_SIZE)
+    except OSError:  # a file of another user
+        return b""
+
+
+def _data_directories() -> set[str]:
+    """Return the directories that the search must not enter: they may be huge, or a mount that hangs."""
+    paths = [settings.MEDIA_ROOT, settings.STATIC_ROOT]
+    if configured := valid_settings():
+        paths += [configured.mount_path, real_mount_path(configured.mount_path), configured.data_path]
+        paths += [path for _, path in configured.shared_directories]
+    return {os.path.abspath(path) for path in paths if path}
+
+
+def _is_skipped(directory: Path, data: Collection[str]) -> bool:
+    return bool(_SKIPPED_DIRECTORY.fullmatch(directory.name)) or os.path.abspath(directory) in data
+
+
+def _roots(data: Collection[str]) -> list[Path]:
     """Return the files and directories with the site's code and templates. The project's own come first."""
     roots: list[Path] = []
     if base := getattr(settings, "BASE_DIR", None):
-        roots += sorted(Path(base).glob("*.py"))
-        # Other directories may have a million uploads.
-        with_code = sorted({path.parent for path in Path(base).glob("*/*.py")})
-        roots += [path for path in with_code if not _SKIPPED_DIRECTORY.fullmatch(path.name)]
+        roots += _modules_in(Path(base))
+        others = (Path(base, name) for name in _names_in(Path(base)))
+        # A directory without code may have a million files, too.
+        roots += [path for path in others if not _is_skipped(path, data) and _modules_in(path)]
     for name in (settings.WSGI_APPLICATION, getattr(settings, "ROOT_URLCONF", None)):
         package = sys.modules.get(str(name).partition(".")[0])
         roots += map(Path, getattr(package, "__path__", ()))
@@ -105,11 +129,22 @@ def _roots() -> list[Path]:
     return [root for root in dict.fromkeys(roots) if root.name not in _ON_REQUEST]
 
 
-def _source_files(root: Path) -> Iterator[Path]:
-    if os.path.isfile(root) and _SOURCE_FILE.fullmatch(root.name):
+def _names_in(directory: Path) -> list[str]:
+    try:
+        return sorted(os.listdir(directory))
+    except OSError:  # a file, or a directory of another user
+        return []
+
+
+def _modules_in(directory: Path) -> list[Path]:
+    return [directory / name for name in _names_in(directory) if name.endswith(".py")]
+
+
+def _source_files(root: Path, data: Collection[str]) -> Iterator[Path]:
+    if _SOURCE_FILE.fullmatch(root.name):
         yield root
     for directory, subdirectories, names in os.walk(root):
-        subdirectories[:] = sorted(name for name in subdirectories if not _SKIPPED_DIRECTORY.fullmatch(name))
+        subdirectories[:] = sorted(name for name in subdirectories if not _is_skipped(Path(directory, name), data))
         yield from (Path(directory, name) for name in sorted(names) if _SOURCE_FILE.fullmatch(name))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -109,3 +110,26 @@ def test_files_that_send_mail(site: Site, text: str) -> None:
     assert uses.mail_sender() == ""
     site.write("shop/urls.py", text)
     assert uses.mail_sender() == "shop/urls.py"
+
+
+@pytest.mark.parametrize("is_template_directory", [False, True])
+def test_data_is_not_read(site: Site, settings: Settings, is_template_directory: bool) -> None:
+    """litefs_check must also end while a mount hangs."""
+    settings.MEDIA_ROOT = site.directory / "media"
+    shared = {"exports": site.directory / "exports"}
+    paths = {"MOUNT_PATH": site.directory / "db", "SHARED_DIRECTORIES": shared}
+    settings.LITEFS = settings.LITEFS | paths | {"SECRET": "s" * 50}
+    if is_template_directory:
+        settings.TEMPLATES[0]["DIRS"] = [site.directory]
+    for name in ("media", "exports", "db"):
+        site.write(f"{name}/upload.py", IMPORT)
+    assert uses.cache_user("default") == ""
+
+
+def test_odd_files(site: Site) -> None:
+    os.mkfifo(site.directory / "shop/pipe.txt")
+    (site.directory / "shop/loop").symlink_to(".")
+    (site.directory / "shop/loop.py").symlink_to("loop.py")
+    (site.directory / "shop/latin.py").write_bytes(b"def \xe4(\0")
+    site.write("shop/views.py", IMPORT)
+    assert uses.cache_user("default") == "shop/views.py"
