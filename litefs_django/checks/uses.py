@@ -19,7 +19,9 @@ from django.conf import settings
 from django.core import mail
 from django.core.cache import DEFAULT_CACHE_ALIAS, cache, caches
 from django.urls import get_resolver
+from django.utils.module_loading import import_string
 
+from litefs_django import conf
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django.checks.base import valid_settings
 
@@ -28,6 +30,7 @@ _CACHE = re.compile(
     ^[ \t]*(from|import)\ django\.(core|middleware)\.cache\b(?!\.backends)
     | ^[ \t]*from\ django\.(core|middleware)\ import\ [^\#\n]*\bcache\b
     | ^[^\#\n]*(\bcache_page\b|\blearn_cache_key\b|RateThrottle\b)
+    | ^[ \t]*from\ (django_)?ratelimit\b
     | \{%-?\s*\w*cache\s
     """,
     re.MULTILINE | re.VERBOSE,
@@ -149,9 +152,10 @@ def _source_files(root: Path, data: Collection[str]) -> Iterator[Path]:
 
 
 def _find_importer(*objects: object) -> str:
-    """Return a module that has imported one of these. That finds packages that are no apps, like django-ratelimit."""
-    with suppress(Exception):  # Django's checks report it
-        get_resolver().url_patterns  # noqa: B018  # imports the views
+    """Return a module that has imported one of these. That finds packages that are no apps, like django-auth-ldap."""
+    # On a node, an import could query a database that hangs, and litefs_check must still end.
+    if not conf.is_enabled():
+        _import_site()
     wanted = set(map(id, objects))
     for name, module in sorted(sys.modules.copy().items()):
         # Reading a lazy module would import it.
@@ -160,3 +164,12 @@ def _find_importer(*objects: object) -> str:
         if not wanted.isdisjoint(map(id, list(vars(module).values()))):
             return name
     return ""
+
+
+def _import_site() -> None:
+    """Import what a server imports beyond the apps. Django reports the errors."""
+    with suppress(Exception):
+        get_resolver().url_patterns  # noqa: B018  # imports the views
+    for name in (*settings.MIDDLEWARE, *settings.AUTHENTICATION_BACKENDS):
+        with suppress(Exception):
+            import_string(name)

@@ -12,6 +12,7 @@ import pytest
 from django.core.cache import cache
 from pytest_django import Settings
 
+from litefs_django import conf
 from litefs_django.checks import uses
 from litefs_django.checks.caches_sessions_uploads import cache_warnings
 from tests.unit.configuring import ids
@@ -56,6 +57,7 @@ def site(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) ->
         ("shop/urls.py", "path('', cache_page(60)(index))", "shop/urls.py"),
         ("shop/api.py", "throttle_classes = [AnonRateThrottle]", "shop/api.py"),
         ("shop/own.py", "from django.middleware.cache import UpdateCacheMiddleware", "shop/own.py"),
+        ("shop/views.py", "from django_ratelimit.decorators import ratelimit", "shop/views.py"),
         ("tasks.py", IMPORT, "tasks.py"),
         ("../pages/base.html", "{% load cache %}{% cache 60 menu %}", "pages/base.html"),
         ("../site-packages/wiki/models/article.py", IMPORT, "wiki/models/article.py"),
@@ -133,3 +135,21 @@ def test_odd_files(site: Site) -> None:
     (site.directory / "shop/latin.py").write_bytes(b"def \xe4(\0")
     site.write("shop/views.py", IMPORT)
     assert uses.cache_user("default") == "shop/views.py"
+
+
+@pytest.mark.parametrize("name", ["ROOT_URLCONF", "MIDDLEWARE", "AUTHENTICATION_BACKENDS"])
+def test_modules_that_only_a_server_imports(
+    site: Site, settings: Settings, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """On a node, their import could query a database that hangs, or start a scheduler in litefs_check."""
+    module = f"limits_{name.lower()}"
+    site.write(f"../site-packages/{module}.py", "urlpatterns = Limit = []")
+    monkeypatch.syspath_prepend(site.directory.parent / "site-packages")
+    setattr(settings, name, module if name == "ROOT_URLCONF" else [f"{module}.Limit"])
+    monkeypatch.setattr(conf, "is_enabled", lambda: True)
+    uses.cache_user("default")
+    assert module not in sys.modules
+
+    monkeypatch.setattr(conf, "is_enabled", lambda: False)
+    uses.cache_user("default")
+    assert sys.modules.pop(module, None)
