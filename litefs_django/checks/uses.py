@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -28,7 +29,7 @@ from litefs_django.checks.base import valid_settings
 _CACHE = re.compile(
     rb"""
     ^[ \t]*(from|import)\ django\.(core|middleware)\.cache\b(?!\.backends)
-    | ^[ \t]*from\ django\.(core|middleware)\ import\ [^\#\n]*\bcache\b
+    | ^[ \t]*from\ django\.(core|middleware)\ import\ (\([^)]*|[^\#\n]*)\bcache\b
     | ^[^\#\n]*(\bcache_page\b|\blearn_cache_key\b|RateThrottle\b)
     | ^[ \t]*from\ (django_)?ratelimit\b
     | \{%-?\s*\w*cache\s
@@ -38,7 +39,7 @@ _CACHE = re.compile(
 _MAIL = re.compile(
     rb"""
     ^[ \t]*(from|import)\ django\.core\.mail\b(?!\.backends)
-    | ^[ \t]*from\ django\.core\ import\ [^\#\n]*\bmail\b
+    | ^[ \t]*from\ django\.core\ import\ (\([^)]*|[^\#\n]*)\bmail\b
     | ^[^\#\n]*(\.email_user\(|\bPasswordReset(View|Form)\b|django\.contrib\.auth(\.|\ import\ [^\#\n]*\b)urls\b)
     """,
     re.MULTILINE | re.VERBOSE,
@@ -46,7 +47,7 @@ _MAIL = re.compile(
 # These packages use a cache or send mail only if other code asks for it, which the patterns find.
 _ON_REQUEST = ("django", "litefs_django", "ninja", "rest_framework")
 _SKIPPED_DIRECTORY = re.compile(r"\..*|tests?|migrations|static|locale|node_modules|(site|dist)-packages|__pycache__")
-_SOURCE_FILE = re.compile(r"(?!tests?[_.]|conftest\.).*\.(py|html?|txt|xml|jinja2?|j2)")
+_SOURCE_FILE = re.compile(r"(?!tests?[_.]|conftest\.).*\.py|.*\.(html?|txt|xml|jinja2?|j2)")
 _MAX_SIZE = 1 << 20  # bytes that are read of a file; a larger one is data
 
 
@@ -97,7 +98,7 @@ def _read(path: Path) -> bytes:
         return b""
     try:
         with path.open("rb") as file:
-            return file.read(_MAX_SIZE)
+            return file.read(_MAX_SIZE).removeprefix(BOM_UTF8)
     except OSError:  # a file of another user
         return b""
 
@@ -112,7 +113,10 @@ def _data_directories() -> set[str]:
 
 
 def _is_skipped(directory: Path, data: Collection[str]) -> bool:
-    return bool(_SKIPPED_DIRECTORY.fullmatch(directory.name)) or os.path.abspath(directory) in data
+    if os.path.abspath(directory) in data:
+        return True
+    # Below templates/, "tests" is the name of a part of the site.
+    return directory.parent.name != "templates" and bool(_SKIPPED_DIRECTORY.fullmatch(directory.name))
 
 
 def _roots(data: Collection[str]) -> list[Path]:

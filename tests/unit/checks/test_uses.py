@@ -31,7 +31,7 @@ class Site:
     def write(self, name: str, text: str) -> None:
         path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
+        path.write_text(text, "utf-8")
 
 
 @pytest.fixture
@@ -59,6 +59,9 @@ def site(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) ->
         ("shop/own.py", "from django.middleware.cache import UpdateCacheMiddleware", "shop/own.py"),
         ("shop/views.py", "from django_ratelimit.decorators import ratelimit", "shop/views.py"),
         ("tasks.py", IMPORT, "tasks.py"),
+        ("tasks.py", f"\ufeff{IMPORT}", "tasks.py"),
+        ("tasks.py", "from django.core import (\n    cache,\n    signing,\n)", "tasks.py"),
+        ("shop/templates/tests/test_result.html", "{% cache 60 score %}", "shop/templates/tests/test_result.html"),
         ("../pages/base.html", "{% load cache %}{% cache 60 menu %}", "pages/base.html"),
         ("../site-packages/wiki/models/article.py", IMPORT, "wiki/models/article.py"),
         ("../site-packages/rest_framework/throttling.py", IMPORT, ""),
@@ -104,6 +107,7 @@ def test_another_alias(site: Site, code: str, is_used: bool) -> None:
     "text",
     [
         "from django.core.mail import send_mail",
+        "from django.core import (\n    mail,\n    signing,\n)",
         "path('accounts/', include('django.contrib.auth.urls'))",
         "path('reset/', views.PasswordResetView.as_view())",
     ],
