@@ -51,13 +51,15 @@ def _choices_of_debug(module: ast.Module) -> Iterator[tuple[ast.stmt, ast.expr]]
 
 
 def _switches(node: ast.AST) -> set[str]:
-    """Return the names and the environment variables that this code reads."""
+    """Return the names and the environment variables that this code reads, and its calls and comparisons."""
     found = set()
     for each in ast.walk(node):
         if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Load):
             found.add(each.id)
         elif isinstance(each, ast.Constant) and isinstance(each.value, str) and _VARIABLE.fullmatch(each.value):
             found.add(each.value)
+        elif isinstance(each, ast.Call | ast.Compare):
+            found.add(ast.unparse(each))
     return {name for name in found if not _NO_SWITCH.fullmatch(name)}
 
 

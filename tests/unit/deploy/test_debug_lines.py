@@ -26,6 +26,10 @@ OFF = 'if "ON_HOST" in os.environ:\n    DEBUG = False\n'
         (f'{OFF}else:\n    INSTALLED_APPS += ["silk"]', [1]),
         (f'{OFF}PAYMENTS = "live" if os.getenv("ON_HOST") else "sandbox"', [3]),
         ('MODE = env("MODE")\nDEBUG = MODE != "live"\nif MODE == "live":\n    PAYMENTS = "live"', [3]),
+        ('if socket.gethostname() == "a":\n    DEBUG = False\nIS_LIVE = socket.gethostname() == "a"', [3]),
+        ('if os.getenv("live"):\n    DEBUG = False\nif os.getenv("live"):\n    PAYMENTS = "live"', [3]),
+        ('if os.getenv("live"):\n    DEBUG = False\nTOKEN = os.getenv("token")', []),
+        ('if "runserver" not in sys.argv:\n    DEBUG = False\nIS_LIVE = "runserver" not in sys.argv', [3]),
     ],
 )
 def test_conditions(source: str, lines: list[int]) -> None:
