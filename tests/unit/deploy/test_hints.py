@@ -10,9 +10,15 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from django.db.models import FileField
+from pytest_django import Settings
 
+from litefs_django.deploy.common.configuration import parse_deploy_settings
+from litefs_django.deploy.review import app_checks
+from litefs_django.deploy.rollout import written_files
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout, Result
 
 SETTINGS = "shop/settings.py"
@@ -24,6 +30,7 @@ GENERATED = """
     LITEFS_DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": "root@127.0.0.1"}, "BALANCER": True, "INCLUDE": []}
     configure_machine(globals(), databases={"default": "db.sqlite3"}, uploads="directory")
 """
+DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": "root@127.0.0.1"}}
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
 MODELS = """
     from django.core.files.storage import FileSystemStorage
@@ -255,3 +262,37 @@ def test_the_line_for_a_missing_media_root(checkout: Checkout) -> None:
     line = checkout.deploy("move-uploads").refusal.splitlines()[1].strip()
     replace(checkout, MACHINES, "\nconfigure_machine(", f"\n{line}\nconfigure_machine(")
     assert "MEDIA_ROOT" not in checkout.deploy("move-uploads").refusal
+
+
+@pytest.mark.parametrize("static_url", ["/static/", "/media/"])
+def test_the_new_media_url_is_not_below_static_url(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, static_url: str
+) -> None:
+    def lines() -> list[str]:
+        findings = app_checks.check_uploads(parse_deploy_settings(DEPLOY), MACHINES)
+        return [line for finding in findings if finding.code == "E121" for line in finding.lines]
+
+    monkeypatch.setattr(app_checks, "file_fields", lambda: [FileField()])
+    settings.SITE_URLCONF = settings.ROOT_URLCONF
+    settings.STATIC_URL = static_url
+    settings.MEDIA_URL = f"{static_url}files/"
+    (line,) = lines()
+    settings.MEDIA_URL = json.loads(line.removeprefix("MEDIA_URL = "))
+    assert lines() == []
+
+
+def test_the_line_that_keeps_written_files() -> None:
+    pasted: dict[str, Any] = {"LITEFS_DEPLOY": DEPLOY | {"DIRECTORIES": ["data"]}}
+    directories = ["data", 'Büro "2"']
+    group = {"count": 1, "where": "site", "kind": "release", "examples": ["a"], "directories": directories}
+    survey = written_files.Survey(f"survey={json.dumps({'groups': [group]})}")
+
+    def lines() -> list[str]:
+        cluster = Mock(deploy=parse_deploy_settings(pasted["LITEFS_DEPLOY"]))
+        printed = written_files._describe(cluster, {Mock(): survey})
+        return [line.strip() for line in printed if "LITEFS_DEPLOY" in line]
+
+    (line,) = lines()
+    exec(line, {}, pasted)
+    assert pasted["LITEFS_DEPLOY"] == DEPLOY | {"DIRECTORIES": directories}
+    assert lines() == []

@@ -17,11 +17,12 @@ OTHER_TESTS = {
     "_check_unsigned_storages W110": "test_the_hints_for_other_storages_change_no_url",
     "_check_variables": "test_one_refusal_whose_lines_are_enough",
     "_check_written": "test_the_hints_for_files_and_tasks_end_their_problems",
-    "_describe": "test_uploads_are_imported_once",  # only compares the line
+    "_describe": "test_the_line_that_keeps_written_files",
     "_sort_findings": "test_the_line_that_silences_a_check",
     "as_replaced_engine W117": "test_the_recipe_for_an_own_engine",
     "fix": "test_links_in_stored_text_and_their_fix",
     "package_warnings": "test_the_hints_for_packages",
+    "read": "test_the_hint_for_missing_settings",
     "summarize": "test_the_hints_can_be_pasted_in_their_order",
     "with_shared_uploads": "test_the_line_for_a_missing_media_root",
 }
@@ -31,7 +32,8 @@ NO_HINTS = {"_first_arguments", "_place_for_options", "without_machines"}
 
 def hints_with_code() -> Iterator[str]:
     """Yield "FUNCTION ID" for each Finding with lines, and the name of each other function that prints a setting."""
-    for path in (*ROOT.glob("litefs_django/deploy/**/*.py"), *ROOT.glob("litefs_django/checks/*.py")):
+    patterns = ("deploy/**/*.py", "checks/*.py", "conf.py")
+    for path in (path for pattern in patterns for path in ROOT.glob(f"litefs_django/{pattern}")):
         source = path.read_text()
         if "Finding(" not in source and not re.search(f"[\"'].*{_ASSIGNMENT.pattern}", source):
             continue
