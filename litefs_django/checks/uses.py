@@ -105,7 +105,7 @@ def _read(path: Path) -> bytes:
 
 def _data_directories() -> set[str]:
     """Return the directories that the search must not enter: they may be huge, or a mount that hangs."""
-    paths = [settings.MEDIA_ROOT, settings.STATIC_ROOT]
+    paths: list[str | Path | None] = [settings.MEDIA_ROOT, settings.STATIC_ROOT]
     if configured := valid_settings():
         paths += [configured.mount_path, real_mount_path(configured.mount_path), configured.data_path]
         paths += [path for _, path in configured.shared_directories]
