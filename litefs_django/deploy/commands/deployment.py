@@ -104,8 +104,8 @@ class Deployment:
         if self.cluster.newest is None:
             writes = [] if self._is_saved else [f"Settings: the deploy writes the generated settings to {name}."]
             starts = f"Node starts: {installing.names(self.cluster.machines)}."
-            migrations = "Migrations: all that copied or restored data lacks."
-            self._print_plan([*writes, starts, migrations, "Files: --verbosity 2 prints all that the machines get."])
+            migrations = "Migrations: all, except those that copied or restored data already has."
+            self._print_plan([*writes, starts, migrations, "Files: --verbosity 2 shows what the machines get."])
             return
         assert clearance.builder is not None
         release = self._pack(clearance, installing.cluster_secrets(self.cluster), updates_requirements)[0]

@@ -202,7 +202,7 @@ class ReleaseBuilder:
         return release
 
     def _compute_ids(self, contents: Mapping[str, bytes], secret: str, requirements_time: str) -> _Ids:
-        """Each id includes the wheel, so another version of this package gives other ids anyway."""
+        """Return the ids. Each includes the wheel, so two versions of this package need not compute them alike."""
         # Without the salt, anyone who sees an id could test guesses of the site's secrets.
         salt = hmac.digest(secret.encode(), b"release", "sha256").hex()
         generated = {name: hashlib.sha256(data).hexdigest() for name, data in contents.items()}

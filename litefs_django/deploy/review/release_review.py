@@ -83,7 +83,7 @@ class ReleaseReview:
     def _describe_and_visit(
         self, shipped: LoadedSettings, requirements: Requirements | None, has_several_processes: bool
     ) -> None:
-        """Each of the two loads the whole site in a process of its own, so they run at the same time."""
+        """Describe and visit the release at the same time: each loads the whole site in a process of its own."""
         visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._temporary))
         try:
             self._description = self._describe(shipped, has_several_processes)
