@@ -48,8 +48,9 @@ def test_the_error_names_enabled(tmp_path: Path, command: str, node: dict[str, s
     ) as process:
         for line in process.stderr or ():
             lines.append(line)
-            if 'LITEFS["ENABLED"]' in line:
-                process.kill()
+            if command == "runserver" and 'LITEFS["ENABLED"] must be False' in line:
+                process.kill()  # it waits for a change of the code
+                break
     assert 'LITEFS["ENABLED"] must be False' in lines[-1]
 
 
