@@ -35,7 +35,7 @@ LOG = (
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """CI builds the package during the first tests, which need only one core."""
+    """CI runs other stages beside the first tests, which need only one core."""
     items.sort(key=lambda item: item.name not in ("test_loss_of_all_machines", "test_refusals"))
 
 
