@@ -101,17 +101,25 @@ class Deployment:
         self._note_machines()
         replacing.check_deploy(self.cluster, self._console, is_dry_run=True)
         clearance.dns.announce()
-        if self.cluster.newest is None:
-            writes = [] if self._is_saved else [f"Settings: the deploy writes the generated settings to {name}."]
-            starts = f"Node starts: {installing.names(self.cluster.machines)}."
-            migrations = "Migrations: all, except those that copied or restored data already has."
-            self._print_plan([*writes, starts, migrations, "Files: --verbosity 2 shows what the machines get."])
-            return
         assert clearance.builder is not None
+        if self.cluster.newest is None:
+            self._print_plan(self._plan_first_deploy(clearance.builder.site))
+            return
         release = self._pack(clearance, installing.cluster_secrets(self.cluster), updates_requirements)[0]
         ttl = clearance.builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")
         plan = dry_run.plan_deploy(self.cluster, release, ttl, clearance.find_pending, keeps_serving=keeps_serving)
         self._print_plan(plan)
+
+    def _plan_first_deploy(self, site: Site) -> Iterator[str]:
+        if not self._is_saved:
+            yield f"Settings: the deploy writes the generated settings to {self._file.path.name}."
+        yield f"Node starts: {installing.names(self.cluster.machines)}."
+        if data := LocalData.find(site):
+            yield f"Data: the deploy copies {data} only if you agree, or with --copy-data."
+        else:
+            yield "Data: this computer has none to copy."
+        yield "Migrations: all, except those that copied or restored data already has."
+        yield "Files: --verbosity 2 shows what the machines get."
 
     def plan_rollback(self) -> None:
         self._check_rollback(None)

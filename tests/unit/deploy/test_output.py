@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
@@ -16,9 +19,18 @@ def test_the_first_dry_run_of_a_new_project(checkout: Checkout) -> None:
     assert result.warnings == {"W108", "W114"}  # no backup, and no alerts
     assert result.stdout.count("Warning: ") == 2
     assert "There is no .env.production yet." in result.stdout
+    assert "  Data: this computer has none to copy.\n" in result.stdout
     assert [line for line in result.stdout.splitlines() if FILE in line] == [
         f"  Settings: the deploy writes the generated settings to {FILE}."
     ]
+
+
+@pytest.mark.slow
+def test_the_first_dry_run_names_the_data(checkout: Checkout) -> None:
+    path = checkout.path / "db.sqlite3"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("CREATE TABLE orders (id)")
+    assert f"  Data: the deploy copies {path} only if you agree" in checkout.deploy(*FIRST, "--dry-run").stdout
 
 
 @pytest.mark.slow
