@@ -26,7 +26,6 @@ from tests.support.interrupts import Interrupter
 from tests.support.locks import assert_free, writer_lock
 from tests.support.machine import wait_until
 from tests.support.node import Node
-from tests.support.variants import slow
 
 pytestmark = [
     pytest.mark.django_db(databases=[]),
@@ -222,7 +221,8 @@ def interrupter(request: pytest.FixtureRequest, work: Work, monkeypatch: pytest.
     gc.collect()  # an interrupted `with` can leave a file open, whose warning would fail a later test
 
 
-@pytest.mark.parametrize("work", [work if work in (returning, block) else slow(work) for work in ON_PRIMARY])
+@pytest.mark.slow
+@pytest.mark.parametrize("work", ON_PRIMARY)
 def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) -> None:
     counters.open(counters.cluster.primary)
     value = 0
@@ -246,6 +246,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
     assert interrupter.count > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", [read, read_in_block, reused])
 def test_on_a_replica(counters: Site, interrupter: Interrupter, work: Work) -> None:
     primary, replica = counters.cluster.primary, counters.cluster.replica
@@ -260,6 +261,7 @@ def test_on_a_replica(counters: Site, interrupter: Interrupter, work: Work) -> N
     assert interrupter.count > 5
 
 
+@pytest.mark.slow
 def test_a_commit_lock_that_is_left_behind_skips_nothing(counters: Site) -> None:
     """Several signals in a row can interrupt each attempt to release it."""
     counters.open(counters.cluster.primary)

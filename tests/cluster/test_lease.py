@@ -24,6 +24,8 @@ from tests.support.node import Node
 from tests.support.plain import write
 from tests.support.requirements import require
 
+pytestmark = pytest.mark.slow
+
 
 def call(node: Node, method: str, path: str, body: bytes | None = None) -> tuple[int, str]:
     """Send a request to the node's lease process, as LiteFS does. Return the status and the text."""
@@ -83,7 +85,6 @@ def test_the_lease_is_returned_when_litefs_ends(cluster: Cluster, number: int) -
     cluster.wait_equal()
 
 
-@pytest.mark.slow
 def test_the_leader_hands_over_before_it_stops(cluster: Cluster) -> None:
     status = cluster.primary.lease_status()
     leader = cluster.node(status["leader"])

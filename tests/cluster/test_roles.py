@@ -146,6 +146,7 @@ def test_writes_follow_the_role(cluster: Cluster, django_connection: DjangoConne
             authors(connection).filter(name__startswith="new").delete()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shown_by", ["mount"], indirect=True)
 @pytest.mark.parametrize("write", TRANSACTIONS)
 def test_a_demotion_right_after_a_commit_is_found_by_the_next_commit(
@@ -229,6 +230,7 @@ def test_executemany_repeats_and_loses_no_row(cluster: Cluster, there: DatabaseW
     assert new_names(there) == {f"row{n}" for n in range(5)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [create, create_in_atomic, insert_many])
 def test_the_new_connection_is_stale_too(
     cluster: Cluster, there: DatabaseWrapper, write: Statement, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,7 @@ from tests.support.node import Node
 from tests.support.plain import names_everywhere, write
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [True, False])
 def test_each_node_comes_back(trio: Cluster, is_killed: bool) -> None:
     for node in trio.nodes:

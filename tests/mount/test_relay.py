@@ -51,6 +51,7 @@ def losing_its_stream(replica: Node, times: int = 1) -> Iterator[None]:
     replica.wait_for_line("disconnected from primary", times)
 
 
+@pytest.mark.slow
 def test_litefs_connects_again_after_a_cut(pair: Cluster, relays: list[RelayProcess]) -> None:
     for relay in relays:
         with losing_its_stream(pair.replica):
@@ -70,6 +71,7 @@ def test_stream_is_cut_while_litefs_is_stopped(pair: Cluster) -> None:
     pair.wait_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("relays")
 def test_request_after_a_bare_line_feed_is_not_forwarded(pair: Cluster) -> None:
     """LiteFS accepts it as the end of a line, and so as the end of the first request."""
@@ -83,6 +85,7 @@ def test_request_after_a_bare_line_feed_is_not_forwarded(pair: Cluster) -> None:
     assert b"SQLite format" not in answer
 
 
+@pytest.mark.slow
 def test_nothing_arrives_from_a_primary_that_has_lost_the_lease(pair: Cluster, relays: list[RelayProcess]) -> None:
     for relay in relays:
         relay.tell("holder", "node2")

@@ -1,4 +1,4 @@
-"""Puts one mistake after another into a copy of the project, and shows which test of `tox run` finds it.
+"""Puts one mistake after another into a copy of the project, and shows which test of CI finds it.
 
     python -m tests.support.seeded_faults [NUMBER ...]
 
@@ -181,7 +181,7 @@ def first_failure(fault: Fault, project: Path) -> str | None:
     files = [str(file) for folder in folders for end in ends for file in folder.glob(f"**/{end}")]
     if not files:
         sys.exit(f"No file matches {fault.tests!r}. Correct the fault {fault.name!r}.")
-    command = [sys.executable, "-m", "pytest", "-x", "-rf", "-m", "not slow and not exhaustive", *files]
+    command = [sys.executable, "-m", "pytest", "-x", "-rf", "-m", "not exhaustive", *files]
     environment = os.environ | {"PYTHONPATH": str(project)}
     output = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False).stdout
     failed = re.search(r"^FAILED (.*?)(?: - .*)?$", output, re.MULTILINE)

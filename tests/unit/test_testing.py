@@ -89,6 +89,7 @@ async def fetch_async(method: str, path: str, body: bytes) -> bytes:
     return bytes(await sync_to_async(response.getvalue)())
 
 
+@pytest.mark.slow
 @covers("ClientHandler.__call__", "AsyncClientHandler.__call__", "_body_file")
 @pytest.mark.filterwarnings("ignore:.*default mailer")
 @pytest.mark.parametrize("is_async", [False, True])
@@ -221,6 +222,7 @@ def test_signals() -> None:
         send_signal(Signal())
 
 
+@pytest.mark.slow
 @covers("BaseDatabaseWrapper.on_commit")
 def test_the_examples_of_the_manual(tmp_path: Path) -> None:
     """The site has Django's ENGINE, and neither LITEFS nor the middleware."""

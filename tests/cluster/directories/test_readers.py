@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.cluster import Cluster
 from tests.support.readers import Readers
 from tests.support.visitor import Visitor
+
+pytestmark = pytest.mark.slow
 
 
 def test_pages_use_a_file_inside_a_transaction(nodes: Cluster) -> None:

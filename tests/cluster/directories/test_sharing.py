@@ -21,7 +21,6 @@ from litefs_django.directories.database import NAME
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
 from tests.support.cluster import Cluster
 from tests.support.node import Node
-from tests.support.variants import slow
 from tests.support.visitor import Visitor
 
 
@@ -37,6 +36,7 @@ def raises_errno(number: int) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_views_that_were_written_for_a_disk(nodes: Cluster) -> None:
     visitor = Visitor()
     first, second = nodes.replicas
@@ -60,6 +60,7 @@ def lagging(node: Node) -> Iterator[None]:
             reader.kill()
 
 
+@pytest.mark.slow
 def test_a_visitor_sees_their_own_change_on_a_node_that_lags(nodes: Cluster) -> None:
     visitor = Visitor()
     (behind,) = nodes.others(nodes.primary, nodes.standby)
@@ -71,6 +72,7 @@ def test_a_visitor_sees_their_own_change_on_a_node_that_lags(nodes: Cluster) -> 
         assert Visitor().get(behind, "/disk/show/a.txt").body == b"old"
 
 
+@pytest.mark.slow
 def test_a_replica_catches_up_before_it_denies_a_name(nodes: Cluster) -> None:
     (behind,) = nodes.others(nodes.primary, nodes.standby)
     with ThreadPoolExecutor() as threads:
@@ -82,7 +84,8 @@ def test_a_replica_catches_up_before_it_denies_a_name(nodes: Cluster) -> None:
         assert reading.result() == "new"
 
 
-@pytest.mark.parametrize("size", [5000, slow(2 * PART_SIZE + 1)])
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [5000, 2 * PART_SIZE + 1])
 def test_other_nodes_see_the_old_content_or_the_new_one(nodes: Cluster, size: int) -> None:
     versions = [bytes([number]) * (size + 1000 * (number % 3)) for number in range(8)]
     writer, reader = nodes.replicas
@@ -106,6 +109,7 @@ def test_other_nodes_see_the_old_content_or_the_new_one(nodes: Cluster, size: in
     assert seen(nodes, "a") == [versions[-1]] * 3
 
 
+@pytest.mark.slow
 def test_only_the_close_of_a_writer_saves(nodes: Cluster) -> None:
     path = nodes.replica.media / "a"
     path.write_text("old")
@@ -122,6 +126,7 @@ def test_only_the_close_of_a_writer_saves(nodes: Cluster) -> None:
         assert seen(nodes, "a") == [b"newer"] * 3
 
 
+@pytest.mark.slow
 def test_other_handles_neither_hide_nor_publish_a_change(nodes: Cluster) -> None:
     path = nodes.replica.media / "a"
     for mode in ("rb", "r+b"):
@@ -157,6 +162,7 @@ def test_lookups_lose_no_write(nodes: Cluster) -> None:
     assert seen(nodes, "a") == [b"x" * 60] * 3
 
 
+@pytest.mark.slow
 def test_an_unsaved_file_is_renamed(nodes: Cluster) -> None:
     first, second = (node.media for node in nodes.replicas)
     (first / "final").write_text("old")
@@ -174,6 +180,7 @@ def test_an_unsaved_file_is_renamed(nodes: Cluster) -> None:
     assert {name: seen(nodes, name) for name in expected} == {name: [it] * 3 for name, it in expected.items()}
 
 
+@pytest.mark.slow
 def test_a_memory_map_of_a_file_that_is_open_for_appending(nodes: Cluster) -> None:
     path = nodes.replica.media / "a"
     path.write_text("old")
@@ -182,6 +189,7 @@ def test_a_memory_map_of_a_file_that_is_open_for_appending(nodes: Cluster) -> No
     assert seen(nodes, "a") == [b"new"] * 3
 
 
+@pytest.mark.slow
 def test_an_open_directory_is_renamed(nodes: Cluster) -> None:
     path = nodes.primary.media / "a"
     (path / "b").mkdir(parents=True)
@@ -193,6 +201,7 @@ def test_an_open_directory_is_renamed(nodes: Cluster) -> None:
         os.close(descriptor)
 
 
+@pytest.mark.slow
 def test_a_writer_that_is_killed_leaves_the_old_content(nodes: Cluster) -> None:
     path = nodes.replica.media / "a"
     path.write_text("old")
@@ -201,6 +210,7 @@ def test_a_writer_that_is_killed_leaves_the_old_content(nodes: Cluster) -> None:
     assert seen(nodes, "a") == [b"old"] * 3
 
 
+@pytest.mark.slow
 def test_nodes_append_to_one_file(nodes: Cluster) -> None:
     def append(node: Node) -> None:
         for number in range(5):
@@ -213,6 +223,7 @@ def test_nodes_append_to_one_file(nodes: Cluster) -> None:
     assert [sorted((content or b"").splitlines()) for content in seen(nodes, "log")] == [expected] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "number"), [("xb", errno.EEXIST), ("r+b", errno.ESTALE)])
 def test_the_second_of_two_conflicting_writers_gets_an_error(nodes: Cluster, mode: str, number: int) -> None:
     if mode == "r+b":
@@ -226,6 +237,7 @@ def test_the_second_of_two_conflicting_writers_gets_an_error(nodes: Cluster, mod
     assert seen(nodes, "a") == [b"1"] * 3
 
 
+@pytest.mark.slow
 def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
     (nodes.primary.media / "a").write_text("old content")
     path = nodes.replica.media / "a"
@@ -237,6 +249,7 @@ def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
             file.read()
 
 
+@pytest.mark.slow
 def test_a_file_past_the_limit(nodes: Cluster) -> None:
     file = (nodes.replica.media / "a").open("wb", buffering=0)
     file.write(b"begin")
@@ -247,6 +260,7 @@ def test_a_file_past_the_limit(nodes: Cluster) -> None:
     assert seen(nodes, "a") == [None] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("journal", ["DELETE", "WAL", "OFF"])
 def test_a_database_is_refused(nodes: Cluster, journal: str) -> None:
     with closing(sqlite3.connect(nodes.replica.media / "a.sqlite3")) as database, pytest.raises(sqlite3.Error):
@@ -255,6 +269,7 @@ def test_a_database_is_refused(nodes: Cluster, journal: str) -> None:
     assert list(nodes.replica.media.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_database_can_be_uploaded(nodes: Cluster, tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "a.sqlite3")) as database:
         database.execute("CREATE TABLE t (a)")
@@ -262,6 +277,7 @@ def test_a_database_can_be_uploaded(nodes: Cluster, tmp_path: Path) -> None:
     assert seen(nodes, "a") == [content] * 3
 
 
+@pytest.mark.slow
 def test_what_a_shared_directory_lacks(nodes: Cluster) -> None:
     first, second = paths = [nodes.replica.media / name for name in "ab"]
     for path in paths:

@@ -30,6 +30,7 @@ def site(shared_cluster: MakeCluster, server: str) -> Cluster:
     return shared_cluster(witnesses=1, server=server, django=django, **litefs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["plain", "swallowed", "swallowed_wholly", "on_commit"])
 def test_get_that_writes_on_replica(site: Cluster, how: str) -> None:
     assert ran_on(site.replica.fetch("GET", f"/write/{how}/?name=ada")) == site.primary.name
@@ -37,6 +38,7 @@ def test_get_that_writes_on_replica(site: Cluster, how: str) -> None:
     assert ran_on(site.replica.fetch("GET", "/authors/")) == site.replica.name
 
 
+@pytest.mark.slow
 def test_get_on_replica_does_not_delay_replication(site: Cluster, tmp_path: Path) -> None:
     """The view sees new commits, except inside its own atomic() blocks."""
     primary, replica = site.primary, site.replica
@@ -61,6 +63,7 @@ def test_get_on_replica_does_not_delay_replication(site: Cluster, tmp_path: Path
     assert "outside" in values["lazily"]
 
 
+@pytest.mark.slow
 def test_get_does_not_wait_for_writer_lock(site: Cluster) -> None:
     """Not even for that of a database whose transaction_mode is "IMMEDIATE", which the second one has."""
     primary = site.primary
@@ -75,6 +78,7 @@ def test_get_does_not_wait_for_writer_lock(site: Cluster) -> None:
     assert "never" not in authors(site.primary)
 
 
+@pytest.mark.slow
 def test_get_that_writes_after_another_commit(site: Cluster) -> None:
     """Its snapshot is stale, so the request runs again as a write, even if a middleware writes after the view."""
     primary = site.primary
@@ -86,6 +90,7 @@ def test_get_that_writes_after_another_commit(site: Cluster) -> None:
     assert [line for line in primary.logged() if "wrote to the database in a GET request" not in line] == []
 
 
+@pytest.mark.slow
 def test_get_that_writes_before_view(site: Cluster) -> None:
     """The request cannot run again, so a view that has written before takes the writer lock at its first query."""
     assert site.primary.fetch("GET", "/begun/plain/?name=first&until=/").status == 200
@@ -96,6 +101,7 @@ def test_get_that_writes_before_view(site: Cluster) -> None:
     assert authors(site.primary) == ["before", "first", "held"]
 
 
+@pytest.mark.slow
 def test_concurrent_gets_that_write(site: Cluster) -> None:
     primary, names = site.primary, sorted(map(str, range(40)))
     with ThreadPoolExecutor(8) as threads:
@@ -104,6 +110,7 @@ def test_concurrent_gets_that_write(site: Cluster) -> None:
     assert authors(primary) == names
 
 
+@pytest.mark.slow
 def test_visitor_reads_own_writes_in_two_databases(site: Cluster) -> None:
     visitor, nodes = Visitor(), [site.primary, site.replica]
     for number, (writer, reader) in enumerate(list(product(nodes, nodes)) * 2):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from tests.support.cluster import Cluster
 
 
@@ -22,6 +24,7 @@ def test_counters(site: Cluster) -> None:
         assert node.fetch("GET", path).json["count"] == count
 
 
+@pytest.mark.slow
 def test_concurrent_counts_are_all_different(site: Cluster) -> None:
     path = "/counted/?key=concurrent&cache=counters"
     with ThreadPoolExecutor(6) as threads:
@@ -31,6 +34,7 @@ def test_concurrent_counts_are_all_different(site: Cluster) -> None:
     assert site.primary.query(expiry) == [[1]]
 
 
+@pytest.mark.slow
 def test_throttling_in_rest_framework(site: Cluster) -> None:
     path = "/rest/throttled/?key=throttled"
     assert [node.fetch("GET", path).status for node in (*site.replicas, *site.replicas)] == [200, 200, 429, 429]

@@ -51,6 +51,7 @@ def test_client_address(site: Cluster) -> None:
     assert reply["url"] == f"{site.replica.url}/who/"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [200, 201, 204, 304, 400, 401, 403, 404, 409, 418, 500, 503])
 def test_response_is_unchanged(site: Cluster, status: int) -> None:
     path = f"/answer/?status={status}" + ("&empty=1" if status in (204, 304) else "")
@@ -71,6 +72,7 @@ def test_many_response_headers(site: Cluster) -> None:
     assert answer.endswith(b"the body")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 1, 2621440, 2621441, 20_000_000])
 def test_request_body(site: Cluster, length: int) -> None:
     """Bodies up to 2.5 MiB are kept in memory, larger ones in a temporary file."""

@@ -13,6 +13,7 @@ RESTARTED = "wrote to the database in a GET request"
 ALL_HOW = [f"/write/{how}/" for how in views.HOW] + [f"/awrite/{how}/" for how in views.ASYNC_HOW] + ["/template/"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ALL_HOW)
 def test_get_that_writes(site: Cluster, path: str) -> None:
     primary, replica = site.primary, site.replica

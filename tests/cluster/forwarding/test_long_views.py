@@ -29,6 +29,7 @@ def site(shared_cluster: MakeCluster, server: str) -> Iterator[Cluster]:
     (site.replica.run_path / "long_views").unlink(missing_ok=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_a_canceled_view_runs_on_the_primary(site: Cluster, method: str) -> None:
     """It takes longer than FORWARDING_TIMEOUT there, and blocks no writer."""
@@ -46,6 +47,7 @@ def test_a_canceled_view_runs_on_the_primary(site: Cluster, method: str) -> None
     assert replica.fetch(method, "/download/?name=other&until=/").text == replica.name
 
 
+@pytest.mark.slow
 def test_a_canceled_download_runs_there_next_time(site: Cluster) -> None:
     primary, replica = site.primary, site.replica
     with held(replica, "GET", "/download/?stream") as reply:

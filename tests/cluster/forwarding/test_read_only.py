@@ -28,6 +28,7 @@ WRITING = [
 ]
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 @pytest.mark.parametrize("source", ["mount", "copy"])
 def test_reads_are_answered_and_writes_wait(

@@ -31,6 +31,7 @@ def assert_has_position_of(node: Node, reply: Reply) -> None:
     assert found == {"default": position.txid, "": node.node_file.history()}
 
 
+@pytest.mark.slow
 def test_each_pair_of_nodes(site: Cluster) -> None:
     browser = Visitor()
     for number, (writer, reader) in enumerate(product(site.nodes, site.nodes)):

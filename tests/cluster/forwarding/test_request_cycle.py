@@ -36,6 +36,7 @@ def site(shared_cluster: MakeCluster, server: str) -> Cluster:
     return shared_cluster(witnesses=1, server=server, django=django, LEASE_TTL=LONG_LEASE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["at_start", "async_at_start"])
 @uvicorn_is_slow
 def test_writes_in_request_started(site: Cluster, point: str) -> None:
@@ -48,6 +49,7 @@ def test_writes_in_request_started(site: Cluster, point: str) -> None:
     assert ran_on(site.replica.fetch("GET", "/authors/")) == site.replica.name
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_request_started_writes_once_if_the_view_starts_again(site: Cluster) -> None:
     with held(site.primary, "GET", "/waits/?at_start=started&reads_first&writes") as reply:
@@ -57,6 +59,7 @@ def test_request_started_writes_once_if_the_view_starts_again(site: Cluster) -> 
     assert authors(site.primary) == ["held", "other", "started"]
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_writes_after_the_response_has_begun(site: Cluster) -> None:
     """The replica drops the first one, and then forwards the view."""
@@ -77,6 +80,7 @@ def test_writes_after_the_response_has_begun(site: Cluster) -> None:
     assert authors(primary) == ["second", "streamed"]
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_request_finished_can_call_the_primary(site: Cluster) -> None:
     assert ran_on(site.replica.fetch("GET", "/who/?at_finish=called")) == site.replica.name
@@ -85,6 +89,7 @@ def test_request_finished_can_call_the_primary(site: Cluster) -> None:
     assert authors(site.primary) == ["called", "later"]
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_mail_is_not_sent_twice(site: Cluster) -> None:
     assert site.replica.fetch("GET", "/mails/").status == 200
@@ -96,6 +101,7 @@ def test_mail_is_not_sent_twice(site: Cluster) -> None:
     assert not site.replica.found("Subject: Your code")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["", "after=after", "before=before", "code=10115&state=NY"])
 @uvicorn_is_slow
 def test_a_forwarded_page_that_reads_blocks_no_writer(site: Cluster, query: str) -> None:
@@ -109,6 +115,7 @@ def test_a_forwarded_page_that_reads_blocks_no_writer(site: Cluster, query: str)
     assert ran_on(reply.result()) == site.primary.name
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_a_form_takes_the_writer_lock_at_its_first_query(site: Cluster) -> None:
     primary = site.primary

@@ -225,6 +225,7 @@ def test_restored_client_address(site: Cluster) -> None:
     assert there["ours"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "head",
     [

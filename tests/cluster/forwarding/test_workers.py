@@ -31,6 +31,7 @@ def site(request: pytest.FixtureRequest, cluster: Cluster, serve: Serve, tmp_pat
     return cluster
 
 
+@pytest.mark.slow
 def test_an_overloaded_primary_saves_nothing(site: Cluster, tmp_path: Path) -> None:
     primary, replica, content = site.primary, site.replica, bytes(range(256)) * 20000
     with held(replica, "POST", "/delayed/write/", on=primary), closing(primary.connect()) as other:
@@ -44,6 +45,7 @@ def test_an_overloaded_primary_saves_nothing(site: Cluster, tmp_path: Path) -> N
     assert authors(primary) == ["held", "other", "upload"]
 
 
+@pytest.mark.slow
 def test_a_view_that_hangs_in_a_transaction_is_ended(site: Cluster) -> None:
     with closing(site.primary.connect()) as connection:
         send(connection, "POST", "/delayed/transaction/?name=hangs&until=/missing", None, ())

@@ -28,7 +28,7 @@ from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.node import DATABASE
 
-pytestmark = pytest.mark.django_db(databases=[])
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(databases=[])]
 
 INSERT = "INSERT INTO cluster_tag (name) VALUES ('a')"
 

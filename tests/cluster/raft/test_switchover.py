@@ -33,6 +33,7 @@ pytestmark = pytest.mark.django_db(databases=[])
 Obstacle = Callable[[Node, Node], AbstractContextManager[None]]  # takes the primary and the target
 
 
+@pytest.mark.slow
 def test_command_on_a_third_node(cluster: Cluster) -> None:
     target, third = cluster.replicas
     create_tags(cluster.primary, "before")
@@ -75,6 +76,7 @@ def lagging_target(primary: Node, target: Node) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("obstacle", "reason"),
     [
@@ -95,6 +97,7 @@ def test_refusal(cluster: Cluster, obstacle: Obstacle, reason: str) -> None:
     assert_unharmed(cluster, "before", *meanwhile)
 
 
+@pytest.mark.slow
 def test_a_long_read_on_the_target_is_canceled(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     target = cluster.replica
     with closing(open_connection(target)) as connection:
@@ -135,6 +138,7 @@ def test_commit_to_a_database_that_is_not_in_the_settings(start_cluster: MakeClu
     assert target.query("SELECT * FROM t", "acme") == [[1]]
 
 
+@pytest.mark.slow
 def test_open_transaction(cluster: Cluster) -> None:
     """It fails with NotPrimaryError, not CommitOutcomeUnknown."""
     primary, target = cluster.primary, cluster.replica

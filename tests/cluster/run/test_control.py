@@ -44,6 +44,7 @@ def static_pair(start_cluster: MakeCluster) -> list[Node]:
     return start_cluster(2, election="static", tables=False).nodes
 
 
+@pytest.mark.slow
 def test_status(static_pair: list[Node]) -> None:
     first, second = static_pair
     first.wait_for_line("this node is the primary")

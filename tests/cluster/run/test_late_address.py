@@ -12,7 +12,10 @@ from tests.cluster.run.starting import without_raft
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a network namespace")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a network namespace"),
+]
 
 ADDRESS = "192.0.2.1"  # reserved for documentation (RFC 5737)
 NAME = "node1.example"
@@ -38,7 +41,6 @@ def add_address(node: Node) -> None:
     subprocess.run(command, check=True)
 
 
-@pytest.mark.slow
 def test_address(node: Node, prefix: list[str]) -> None:
     node.member["ADDRESS"] = ADDRESS
     node.start(prefix=prefix)
@@ -63,7 +65,6 @@ def test_name(node: Node, prefix: list[str], hosts: Path) -> None:
     assert node.stop() == 0
 
 
-@pytest.mark.slow
 def test_witness(make_cluster: MakeCluster, prefix: list[str]) -> None:
     witness = make_cluster(witnesses=1).nodes[-1]
     witness.member["ADDRESS"] = ADDRESS

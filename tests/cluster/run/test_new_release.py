@@ -13,6 +13,8 @@ from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.machine import ROOT
 from tests.support.node import Node
 
+pytestmark = pytest.mark.slow
+
 
 def install(node: Node, line: str) -> None:
     """Give the node's settings a further line."""
@@ -41,7 +43,6 @@ def test_reload_only_a_release_that_can_start(node: Node) -> None:
     node.wait_for_line("got SIGHUP")
 
 
-@pytest.mark.slow
 def test_gunicorn_reloads_on_sighup(start_cluster: MakeCluster) -> None:
     node = start_cluster(1, election="static", server="gunicorn").primary
     (worker,) = node.processes("worker")
@@ -51,7 +52,6 @@ def test_gunicorn_reloads_on_sighup(start_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
 def test_readiness_for_systemd(make_cluster: MakeCluster) -> None:
     """At the time of the message, the health check passes. The server's own message does not arrive."""
     (node,) = make_cluster(1, server="gunicorn", network=True, BIND_ADDRESS="127.0.0.1", LEASE_TTL=LONG_LEASE).nodes

@@ -12,6 +12,8 @@ from tests.cluster.run.starting import refusal, without_raft
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
+pytestmark = pytest.mark.slow
+
 
 def test_mount_path_not_empty(node: Node) -> None:
     node.mount.mkdir(parents=True)
@@ -46,7 +48,6 @@ def test_system_checks(node: Node) -> None:
     assert "(litefs_django.E032) MIDDLEWARE: " in output
 
 
-@pytest.mark.slow
 @without_raft
 def test_unknown_key_of_litefs_yml(node: Node) -> None:
     """LiteFS itself reports it."""
@@ -75,7 +76,6 @@ def test_invalid_on_primary_command(node: Node, line: str) -> None:
     assert "--on-primary" in refusal(node, "--on-primary", line)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
 def test_wrong_permissions(node: Node, key: str) -> None:
     path = Path(node.litefs[key])
@@ -102,7 +102,6 @@ def test_port_in_use(node: Node) -> None:
     assert "litefs |" not in output
 
 
-@pytest.mark.slow
 @without_raft
 def test_litefs_cannot_start(node: Node) -> None:
     node.litefs["LITEFS_YML"] = {"log": {"format": "xml"}}
@@ -131,7 +130,6 @@ def test_path_in_use(running: Node, second: Node, shared: str) -> None:
 
 
 @without_raft
-@pytest.mark.slow
 def test_path_in_use_while_litefs_is_down(node: Node, second: Node) -> None:
     """Nothing is mounted, but MOUNT_PATH is locked."""
     binary = node.directory / "litefs"

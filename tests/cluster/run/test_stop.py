@@ -17,6 +17,8 @@ from tests.support.damage import execute
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import DATABASE, Node
 
+pytestmark = pytest.mark.slow
+
 
 @without_raft
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("kill -TERM $$", 128 + signal.SIGTERM)])
@@ -34,7 +36,6 @@ def test_exit_code_after_a_signal(node: Node, number: signal.Signals) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
 @without_raft
 def test_exit_code_if_sigterm_kills_the_application(node: Node) -> None:
     node.start(application=["sleep", "1000"])
@@ -42,7 +43,6 @@ def test_exit_code_if_sigterm_kills_the_application(node: Node) -> None:
     assert node.stop() == 0
 
 
-@pytest.mark.slow
 def test_exit_code_of_uvicorn(start_cluster: MakeCluster) -> None:
     """test_new_release.py stops gunicorn."""
     node = start_cluster(1, election="static", server="uvicorn").primary
@@ -50,7 +50,6 @@ def test_exit_code_of_uvicorn(start_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
 def test_writers_outside_of_litefs_run(node: Node) -> None:
     """Their commits are blocked, then they lose the mount. No write is lost or of unknown outcome."""
     node.start_and_wait()
@@ -72,7 +71,6 @@ def test_writers_outside_of_litefs_run(node: Node) -> None:
     assert not [line for line in lines if "CommitOutcomeUnknown" in line]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [DATABASE, "not-in-the-settings"])
 def test_replica_that_lags(start_cluster: MakeCluster, name: str) -> None:
     """The stop waits until the replica has the last transaction. Here, a read blocks replication for a while."""
@@ -96,7 +94,6 @@ def test_replica_that_lags(start_cluster: MakeCluster, name: str) -> None:
     assert replica.stop() == 0
 
 
-@pytest.mark.slow
 def test_clean_stop_of_the_primary_loses_nothing(make_cluster: MakeCluster) -> None:
     """The new primary has every acknowledged row, although commits do not wait for a standby."""
     cluster = make_cluster(witnesses=1, LEASE_TTL=LONG_LEASE, SYNCHRONOUS_MODE=False)

@@ -76,6 +76,7 @@ def diverge(pair: Cluster, mode: str = "WAL", further: int = 0) -> Callable[[], 
     return lambda: restart_with("opposite")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unwatched")
 @pytest.mark.parametrize(("mode", "further"), [("WAL", 0), ("WAL", 1), ("WAL", 30), ("DELETE", 0), ("DELETE", 1)])
 def test_a_snapshot(pair: Cluster, django_connection: DjangoConnections, mode: str, further: int) -> None:
@@ -116,6 +117,7 @@ def copy(connection: sqlite3.Connection) -> None:
         connection.backup(target)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unwatched")
 @pytest.mark.parametrize("read", [read_blob, copy, GuardedConnection.serialize])
 def test_a_snapshot_just_before_a_read_without_sql(
@@ -224,6 +226,7 @@ def deny_a_function(action: int, *arguments: Any) -> int:
     return sqlite3.SQLITE_DENY if "group_concat" in arguments else sqlite3.SQLITE_OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("authorizer", [None, deny_pragmas, deny_a_function])
 def test_transactions_keep_the_connection(pair: Cluster, django_connection: DjangoConnections, authorizer: Any) -> None:
     write(pair.primary, "PRAGMA journal_mode = WAL", table("a"))
@@ -250,6 +253,7 @@ def late_write_back(connection: DatabaseWrapper) -> Iterator[None]:
     os.pwrite(index, old, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("growth", [0, 50_000])
 def test_an_old_index_after_a_transaction(
@@ -298,6 +302,7 @@ connection.cursor().execute("CREATE TABLE a AS SELECT 'second' AS name")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["primary", "replica"])
 def test_a_deletion_closes_idle_connections(pair: Cluster, django_connection: DjangoConnections, role: str) -> None:
     node = getattr(pair, role)

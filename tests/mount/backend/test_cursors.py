@@ -135,6 +135,7 @@ WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READS)
 def test_a_read_gives_the_same(
     plain: sqlite3.Connection, primary: DatabaseWrapper, replica: DatabaseWrapper, kind: str

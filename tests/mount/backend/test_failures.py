@@ -191,6 +191,7 @@ STATEMENTS: dict[str, Callable[[DatabaseWrapper], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STATEMENTS)
 def test_everything_outside_a_transaction_goes_on_by_itself(
     supervisor: Supervisor, connection: DatabaseWrapper, kind: str
@@ -567,6 +568,7 @@ def open_directory() -> Iterator[Path]:
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 
 
+@pytest.mark.slow
 @as_root
 def test_another_user_reads_and_writes(open_directory: Path, django_connection: DjangoConnections) -> None:
     with Cluster(open_directory, 1, bare=True, ALLOW_OTHER=True) as cluster:

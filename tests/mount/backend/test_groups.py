@@ -112,6 +112,7 @@ def before_first_call(monkeypatch: pytest.MonkeyPatch, owner: object, name: str,
     monkeypatch.setattr(owner, name, call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("second", "error", "names", "commits"),
     [
@@ -217,6 +218,7 @@ def test_timeout(groups: Groups, lock: Any) -> None:
     assert groups.names() == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("moment", "names"), [("begin", ""), ("commit", "a")])
 def test_the_outcome_is_decided_before_an_interrupt_is_raised(groups: Groups, moment: str, names: str) -> None:
     code = f"""
@@ -349,6 +351,7 @@ CHANGES: dict[str, Callable[[Any, Any], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_changed_connection_takes_no_part(groups: Groups, change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     before_first_call(monkeypatch, GroupConnection, "run", run := Mock())
@@ -375,6 +378,7 @@ def test_django_is_loaded_from_bytecode(groups: Groups, monkeypatch: pytest.Monk
     assert (groups.run(create("a"), create("b")), groups.txid() - before) == ([None, None], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "takes_part"),
     [

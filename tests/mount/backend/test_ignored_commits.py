@@ -36,6 +36,7 @@ def connection(node: Node, django_connection: DjangoConnections) -> DatabaseWrap
     return connection
 
 
+@pytest.mark.slow
 def test_the_first_write_after_litefs_has_emptied_the_wal(node: Node, connection: DatabaseWrapper) -> None:
     """If Linux still has the old size, about one in 15 of these writes is damaged."""
     wal = node.database(f"{DATABASE}-wal")
@@ -57,6 +58,7 @@ def test_the_first_write_after_litefs_has_emptied_the_wal(node: Node, connection
             other.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [create, create_in_atomic, executed("CREATE TABLE new (x)")])
 def test_an_ignored_commit_is_not_acknowledged(node: Node, connection: DatabaseWrapper, write: Statement) -> None:
     commit_damaged_frames(node)

@@ -150,6 +150,7 @@ def foreign_writer(node: Node) -> Iterator[subprocess.Popen[str]]:
     assert process.returncode == -9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [_NEXT_WRITE, "PRAGMA wal_checkpoint(TRUNCATE)"])
 def test_a_statement_waits_for_a_program_that_dies(
     pair: Cluster, django_connection: DjangoConnections, before: str

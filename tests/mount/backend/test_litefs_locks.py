@@ -53,6 +53,7 @@ def read_locks(node: Node) -> list[str]:
     return [locks[f"read{number}"] for number in range(1, 5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [create, create_in_atomic])
 def test_the_first_write_during_a_copy(node: Node, django_connection: DjangoConnections, write: Statement) -> None:
     connection = django_connection(node)

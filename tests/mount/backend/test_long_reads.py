@@ -102,6 +102,7 @@ def test_the_next_read_is_not_canceled(
     writer.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_iterators(pair: Cluster, replica: DatabaseWrapper, is_atomic: bool) -> None:
     """Without the error, a canceled iterator would end early and skip rows."""
@@ -164,6 +165,7 @@ def test_a_transaction_with_a_closed_cursor(pair: Cluster, replica: DatabaseWrap
     assert authors(replica).filter(name="new").exists()
 
 
+@pytest.mark.slow
 def test_a_connection_is_closed_meanwhile(pair: Cluster, start_python: StartPython) -> None:
     """Python crashes if one thread closes a connection while another runs a statement."""
     code = """

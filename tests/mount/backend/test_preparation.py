@@ -122,6 +122,7 @@ WRITES: dict[str, Callable[[DatabaseWrapper], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WRITES)
 def test_a_receiver_that_writes(
     shared_pair: Cluster,

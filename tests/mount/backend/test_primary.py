@@ -231,6 +231,7 @@ def test_the_writer_lock_and_sqlite_s_lock_share_one_timeout(
     assert_free(connection)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "end"),
     [
@@ -352,6 +353,7 @@ WAITING: dict[str, Statement] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WAITING)
 @pytest.mark.parametrize("lock", [writer_lock, commit_lock])
 def test_a_write_fails_after_the_timeout(
@@ -474,6 +476,7 @@ def test_a_deadlock_over_two_databases_ends_after_the_timeout(
         patient.result()
 
 
+@pytest.mark.slow
 def test_threads_write_side_by_side(
     connection: DatabaseWrapper, node: Node, name: str, django_db_blocker: DjangoDbBlocker
 ) -> None:
@@ -584,6 +587,7 @@ FETCHES: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FETCHES)
 @pytest.mark.parametrize("is_raw", [False, True])
 def test_returning_is_committed_however_it_is_fetched(
@@ -660,6 +664,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pragma", REFUSED)
 def test_unsafe_pragmas_are_refused_on_every_path(connection: DatabaseWrapper, pragma: str) -> None:
     below = raw(connection)

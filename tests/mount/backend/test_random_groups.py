@@ -203,6 +203,7 @@ def sizes(pair: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float
     pool.close_unused()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_random_programs(
     seed: int, pair: Cluster, django_connection: DjangoConnections, tmp_path: Path, sizes: list[float]

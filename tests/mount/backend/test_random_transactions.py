@@ -188,6 +188,7 @@ def search(tmp_path: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pyte
 
 # The last four once failed: with SQLite 3.40, with 3.51, which spills pages in a COMMIT, and when SQLite had not
 # initialised the page numbers of a new WAL.
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 508102358, 134495328, 2703537392, 4002784384])
 def test_random_transactions(search: Search, seed: int) -> None:
     search.run(random_program(Random(seed), 12))

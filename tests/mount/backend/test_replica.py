@@ -45,6 +45,7 @@ def test_a_write_is_refused(shared_pair: Cluster, django_connection: DjangoConne
         assert authors(connection).count() == books(connection).count() == AUTHORS
 
 
+@pytest.mark.slow
 def test_writes_are_refused_in_threads(shared_pair: Cluster, django_connection: DjangoConnections) -> None:
     def try_all(node: Node) -> set[str]:
         with closing(django_connection(node)) as connection:
@@ -104,6 +105,7 @@ def test_a_database_on_the_mount_is_attached_read_only(
         assert not path.with_name("new.sqlite3").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", QUERIES)
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_iteration_goes_on_after_each_refusal(
@@ -120,6 +122,7 @@ def test_iteration_goes_on_after_each_refusal(
     assert seen == AUTHORS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READS)
 def test_a_read_is_not_refused(shared_pair: Cluster, django_connection: DjangoConnections, kind: str) -> None:
     for node in shared_pair.nodes:

@@ -150,6 +150,7 @@ def other_database() -> bytes:
         return connection.serialize()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("customize", "is_customized"),
     [

@@ -109,6 +109,7 @@ print(Author.objects.count())
 """
 
 
+@pytest.mark.slow
 def test_an_export_in_a_process_that_goes_on(node: Node, tmp_path: Path) -> None:
     """The other process would remove the WAL when it closes its connection, and LiteFS would exit at the next write."""
     assert run_python(node, EXPORT.replace("FILE", str(tmp_path / "copy"))) == "3\n"

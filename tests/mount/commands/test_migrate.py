@@ -180,7 +180,8 @@ def test_a_migration_that_fails(bare_cluster: Cluster, tmp_path: Path) -> None:
     assert select(primary.database(), "SELECT app FROM django_migrations WHERE app LIKE 'litefs%'") == []
 
 
-@pytest.mark.parametrize("migration", [SLOW, pytest.param(NOT_ATOMIC, marks=pytest.mark.slow)], ids=["atomic", "other"])
+@pytest.mark.slow
+@pytest.mark.parametrize("migration", [SLOW, NOT_ATOMIC], ids=["atomic", "other"])
 def test_two_at_once(node: Node, tmp_path: Path, migration: str) -> None:
     """The second one waits for the first, and does not run its migrations again."""
     node.environment |= project(tmp_path, migration)

@@ -81,6 +81,7 @@ def test_cache_stores_nothing_without_a_primary(site: Cluster) -> None:
         assert site.replica.fetch("GET", "/cached/?key=away&cached=1").json == {"node": "node2", "found": None}
 
 
+@pytest.mark.slow
 def test_metrics_need_no_litefs_run(site: Cluster) -> None:
     """Its own are left out."""
     reply = site.replica.fetch("GET", "/litefs/metrics")
@@ -90,6 +91,7 @@ def test_metrics_need_no_litefs_run(site: Cluster) -> None:
     assert "\nlitefs_django_uptime_seconds" not in reply.text
 
 
+@pytest.mark.slow
 @uvicorn_is_slow
 def test_no_primary(start_cluster: MakeCluster, server: str) -> None:
     primary, replica = start_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=1).nodes

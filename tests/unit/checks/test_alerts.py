@@ -21,6 +21,7 @@ TOKEN = "s3cr3t"
 URL, HEARTBEAT = f"json://127.0.0.1/{TOKEN}", f"https://127.0.0.1/{TOKEN}?a=b"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alerts", "expected"),
     [

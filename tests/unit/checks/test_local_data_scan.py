@@ -170,6 +170,7 @@ def test_directories_of_own_settings(project: Path, settings: Settings) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value", "address"),
     [

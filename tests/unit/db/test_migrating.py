@@ -172,6 +172,7 @@ def test_a_migration_in_a_zip_file(shop: MigratingSite) -> None:
     assert shop.price == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("atomic", [True, False])
 def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> None:
     shop = MigratingSite(tmp_path, aliases=("default", "other"))

@@ -69,6 +69,7 @@ def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomi
     assert shop.price == 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [
@@ -143,6 +144,7 @@ def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str
     assert prices(shop) == [500, 500]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "hints", "expected"),
     [

@@ -324,6 +324,7 @@ def can_be_written(path: Path) -> bool:
 HEALTH = settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
+@pytest.mark.slow
 @HEALTH
 @given(sql=st.sampled_from(STATEMENTS).flatmap(spelled) | pragmas())
 @example(sql=";PRAGMA user_version = 7")
@@ -345,6 +346,7 @@ def test_statements_that_change_the_file_are_writes(original: Path, sql: str) ->
             assert kind in (StatementKind.WRITE, StatementKind.DML, StatementKind.VACUUM)
 
 
+@pytest.mark.slow
 @HEALTH
 @given(data=st.data(), case=st.sampled_from(ENDS))
 def test_statements_that_end_a_transaction(original: Path, data: st.DataObject, case: tuple[str, str]) -> None:

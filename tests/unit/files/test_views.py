@@ -84,6 +84,7 @@ def test_replaced_file_has_another_etag(client: Client) -> None:
     assert len(etags) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, {"Range": "bytes=5-"}])
 def test_slow_downloads_need_little_memory(url: str, client: Client, headers: dict[str, str]) -> None:
     responses: list[Any] = [client.get(url, headers=headers) for _ in range(100)]

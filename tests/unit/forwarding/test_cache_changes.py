@@ -59,6 +59,7 @@ def elsewhere(function: Callable[..., object], *args: Any) -> None:
     Context().run(function, *args)
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(strategies.lists(strategies.tuples(strategies.sampled_from(CHANGES), strategies.sampled_from(KEYS)), max_size=6))
 def test_any_changes(cache: BaseCache, changes: list[tuple[Callable[[BaseCache, str], object], str]]) -> None:

@@ -25,6 +25,7 @@ def test_expired_records_are_removed(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.glob("*/*")} == {"b", "c"}
 
 
+@pytest.mark.slow
 def test_many_processes(tmp_path: Path) -> None:
     """Only one of them records a request, even if its period has just begun."""
     until = time.time() + 20

@@ -414,6 +414,7 @@ def test_async_views_need_no_place(start: Start) -> None:
     assert {server.response(poll).status for poll in polls} == {200}
 
 
+@pytest.mark.slow
 def test_a_worker_with_hung_views_is_replaced(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.5, 1.0")
     worker = server.worker
@@ -441,6 +442,7 @@ def test_a_worker_is_replaced_if_endless_loops_keep_it_busy(start: Start) -> Non
     assert "Replacing the worker, because requests that hang keep the CPU busy: " in server.log
 
 
+@pytest.mark.slow
 def test_a_stream_hangs_once_its_visitor_has_left(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.1, 0.5")
     worker, visitors = server.worker, [server.send("/stream/1/?gate") for _ in range(PLACES)]

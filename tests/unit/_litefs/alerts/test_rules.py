@@ -72,6 +72,7 @@ def test_crash_loop(site: Simulation) -> None:
     assert subjects == ["Problem with a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("on", "off", "count"), [(1, 1, 1), (3, 3, 3), (3, 15, 5)])
 def test_no_flood(site: Simulation, on: int, off: int, count: int) -> None:
     for _ in range(90 // (on + off)):

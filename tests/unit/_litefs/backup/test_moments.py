@@ -32,6 +32,7 @@ def gaps(store: BackupStore) -> list[tuple[float, float]]:
     return [gap for each in overview(Catalog(store)) for gap in each.gaps]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_size", [3 << 20, PAGE_SIZE], ids=["small", "large transactions"])
 def test_each_second(node: Node, restore: Restore, monkeypatch: pytest.MonkeyPatch, max_size: int) -> None:
     monkeypatch.setattr(batches, "_MAX_SIZE", max_size)
@@ -116,6 +117,7 @@ def test_newest_state_has_the_present_second(
     assert restore() == node.state
 
 
+@pytest.mark.slow
 def test_outage_within_retention(node: Node, restore: Restore, storage: MemoryStorage) -> None:
     storage.fault = refuse()
     states = node.write(70)
@@ -165,6 +167,7 @@ def test_clock_that_was_ahead(node: Node, restore: Restore, clock: Clock, ahead:
         restore(min(unknown) - ahead)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lacks", [0, 2])
 @pytest.mark.parametrize("behind", [35, 40 * DAY])
 def test_new_primary_whose_clock_is_behind(

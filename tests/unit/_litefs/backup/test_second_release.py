@@ -109,6 +109,7 @@ def restore_all(store: BackupStore, states: dict[float, bytes], tmp_path: Path) 
     return {at: restored(store, tmp_path / "restored", at) for at in states}
 
 
+@pytest.mark.slow
 def test_each_second(released: Path, store: BackupStore, tmp_path: Path) -> None:
     """Also during a snapshot, to which that release gives a later time. This code continues the backup."""
     disk = Transactions(tmp_path / "node/ltx")
@@ -135,6 +136,7 @@ def test_transactions_in_lost(released: Path, store: BackupStore, tmp_path: Path
     assert [each.history.name.partition("/")[0] for each in overview(Catalog(store))] == ["0", "lost"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [33, 37, 38])
 def test_flipped_time(released: Path, store: BackupStore, tmp_path: Path, at: int) -> None:
     """The headers have no checksum of their own."""

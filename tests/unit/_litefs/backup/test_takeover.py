@@ -11,7 +11,6 @@ from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.errors import NotInBackup, Refused, Waiting
 from litefs_django._litefs.backup.node_record import Permit
 from litefs_django._litefs.backup.overview import overview
-from tests.support.variants import slow
 from tests.unit._litefs.backup.conftest import Restore
 from tests.unit._litefs.backup.simulation import Clock, MemoryStorage, Node, refuse
 from tests.unit._litefs.backup.test_damage import destroy, failing
@@ -246,7 +245,8 @@ def test_newer_release(node: Node) -> None:
     assert "newer version" in str(node.error)
 
 
-@pytest.mark.parametrize(("count", "delay"), [(1, 0), slow(9, 0), (1, 2), (2, 2), slow(9, 2), slow(2, 40), slow(9, 40)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "delay"), [(1, 0), (9, 0), (1, 2), (2, 2), (9, 2), (2, 40), (9, 40)])
 @pytest.mark.parametrize("may_delete", [True, False])
 def test_late_upload(
     node: Node, restore: Restore, storage: MemoryStorage, count: int, delay: int, may_delete: bool

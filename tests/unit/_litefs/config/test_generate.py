@@ -145,6 +145,7 @@ def test_rendered_config_can_be_parsed(config: dict[str, Any]) -> None:
     assert yaml.safe_load(render(config)) == config
 
 
+@pytest.mark.slow
 @patient
 @given(data=st.data())
 def test_litefs_accepts_all_valid_settings(data: st.DataObject, litefs_binary: Path, scratch: Path) -> None:
@@ -157,6 +158,7 @@ def test_litefs_accepts_all_valid_settings(data: st.DataObject, litefs_binary: P
     assert result.returncode == 1
 
 
+@pytest.mark.slow
 @given(text=awkward | st.text(st.characters(exclude_categories=["Cs"]), min_size=1), expands=st.booleans())
 def test_litefs_reads_each_string_unchanged(text: str, expands: bool, litefs_binary: Path, scratch: Path) -> None:
     config = {

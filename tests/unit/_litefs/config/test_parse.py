@@ -270,6 +270,7 @@ INVALID_IN_NODE: dict[str, SearchStrategy[Any]] = {
 }
 
 
+@pytest.mark.slow
 @patient
 @given(raw=litefs_settings(), data=st.data())
 def test_an_invalid_value_is_one_problem(raw: dict[str, Any], data: st.DataObject) -> None:

@@ -32,6 +32,7 @@ def answer(method: str, path: str, query: dict[str, str], body: bytes) -> tuple[
     return None if response is None else json.loads(response.text or ""), lease.mock_calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "response", "called"),
     [

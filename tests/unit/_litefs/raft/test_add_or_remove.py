@@ -12,7 +12,6 @@ import pytest
 from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules.state import Barrier
-from tests.support.variants import slow
 from tests.unit._litefs.raft.simulation import SimulatedCluster
 
 Start = Callable[..., SimulatedCluster]
@@ -215,6 +214,7 @@ def make_too_old(cluster: SimulatedCluster, *names: str) -> None:
     cluster.loses = loses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [["web1"], ["web1", "web2"]])
 def test_only_the_majority_has_a_primary_beside_nodes_that_are_too_old(start: Start, old: list[str]) -> None:
     cluster = start("web1", "web2", "web3", nodes=3)
@@ -258,7 +258,8 @@ def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
     cluster.run_until(lambda: cluster.nodes["web1"].status().votes)
 
 
-@pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, 2])
 def test_random_faults_and_changes(start: Start, seed: int) -> None:
     cluster = start("web1", "web2", "web3", nodes=5, seed=seed)
     cluster.run_for(30, lambda: disturb(cluster, cluster.random))

@@ -310,6 +310,7 @@ def test_cluster_grows_and_shrinks(tmp_path: Path) -> None:
         members.wait_committing([last])
 
 
+@pytest.mark.slow
 def test_changes_that_are_refused(members: Members) -> None:
     assert "'web4' is not in LITEFS" in members[0].change(add="web4")
     members[0].kill()
@@ -320,6 +321,7 @@ def test_changes_that_are_refused(members: Members) -> None:
     assert "web2 is the primary" in members[0].change(remove="web2")
 
 
+@pytest.mark.slow
 def test_member_without_its_raft_file_votes_again(members: Members) -> None:
     lost, other = members[0], members[1]
     lost.kill()
@@ -349,6 +351,7 @@ def test_vote_status_is_logged_once(tmp_path: Path) -> None:
         assert len(logged) == 2, logged
 
 
+@pytest.mark.slow
 def test_no_majority_with_a_member_without_its_raft_file(members: Members) -> None:
     """The third member may have more entries. With --bootstrap it counts as lost."""
     members.clean_up()

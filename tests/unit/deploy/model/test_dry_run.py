@@ -13,6 +13,7 @@ from tests.unit.deploy.model.test_interruptions import copy, prepare
 RESTORE = "restore 2020-12-24T17:59"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "web3"), [(1, ""), (2, ""), (3, ""), (3, "dead"), (3, "stopped")])
 @pytest.mark.parametrize(
     ("before", "command"),

@@ -210,6 +210,7 @@ def test_a_failure_before_any_change_keeps_the_release(owner: Owner, command: st
     assert (code_of(world.disks["web1"].current), world.wrongs) == ("A", set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["rollback", RESTORE])
 @pytest.mark.parametrize("count", [2, 5])
 def test_a_machine_that_has_missed_the_pins(owner: Owner, command: str, count: int) -> None:
@@ -224,6 +225,7 @@ def test_a_machine_that_has_missed_the_pins(owner: Owner, command: str, count: i
         assert not world.wrongs, where
 
 
+@pytest.mark.slow
 def test_a_rollback_goes_to_the_last_release_that_has_served(owner: Owner) -> None:
     for where, world, _ in interrupted(owner, World(3), "N"):
         power_on(world)
@@ -240,6 +242,7 @@ def test_an_intent_does_not_outlast_a_deploy_of_an_earlier_version(owner: Owner)
     assert advice(owner, world) is None
 
 
+@pytest.mark.slow
 def test_a_failed_deploy_unapplies_only_its_own_migrations(owner: Owner) -> None:
     for where, world, _ in interrupted(owner, World(3), "B", [VANISHES, DIES[1]]):
         power_on(world)
@@ -312,6 +315,7 @@ def test_a_second_rollback_asks(owner: Owner, monkeypatch: pytest.MonkeyPatch) -
     assert questions == ["The last rollback, to release A123, is complete. Go further back, to Z123"]
 
 
+@pytest.mark.slow
 def test_a_rollback_during_a_removal_goes_back_or_refuses(owner: Owner) -> None:
     for where, world, _ in interrupted(owner, prepare(owner, 4, "N"), "remove web1", [VANISHES]):
         if owner.run(world, "rollback")[0]:
@@ -337,6 +341,7 @@ def test_a_recovery_keeps_the_code_and_the_way_back(owner: Owner) -> None:
         assert (code_of(disk.current), world.server("web3"), world.wrongs) == ("A", "serving", set()), where
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["B", RESTORE])
 def test_a_recovery_after_an_interruption_needs_no_deploy(owner: Owner, command: str) -> None:
     for where, world, _ in interrupted(owner, World(3), command, [VANISHES]):
@@ -347,6 +352,7 @@ def test_a_recovery_after_an_interruption_needs_no_deploy(owner: Owner, command:
         assert (world.server("web3"), world.wrongs) == ("serving", set()), where
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["rollback", RESTORE])
 def test_a_recovery_does_not_forget_a_change_of_the_data(owner: Owner, command: str) -> None:
     points = interrupted(owner, prepare(owner, 3, "B"), command)

@@ -89,6 +89,7 @@ class Harmful:
         return Path.touch, (self._path,)
 
 
+@pytest.mark.slow
 def test_member_cannot_run_code(member: Member, tmp_path: Path) -> None:
     """PySyncObj would unpickle messages, log entries, parts of entries, and snapshots."""
     path = tmp_path / "ran"

@@ -157,6 +157,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(commands)
 def test_decode_reverses_encode(command: Command) -> None:
     assert decode(encode(command)) == command
