@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.oracle.kinds import KINDS, Request, generate
 from tests.support.oracle.replay import INTERFACES, OURS, STOCK, Outcome, replay
-from tests.support.verdicts import check_duration
+from tests.support.verdicts import MachineTooSlow, check_duration
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("interface", INTERFACES)]
 
@@ -21,6 +21,9 @@ def compare(ours: Outcome, stock: Outcome) -> None:
     check_duration(stock.seconds, below=LIMIT)
     if stock.seconds >= LIMIT:
         return  # a lasting overload on this machine, which `check_duration` reports
+    if any("ServerDisconnectedError" in status for status in stock.statuses):
+        # gunicorn closes a connection whose request is seconds late. There is then nothing to compare with.
+        raise MachineTooSlow("The stock worker has closed a connection.")
     assert set(stock.statuses) <= {"101", "200"}, stock.log
     assert ours.statuses == stock.statuses, f"{ours.seconds:.1f} s, stock {stock.seconds:.1f} s\n{ours.log}"
     assert ours.answers == stock.answers
