@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
 from http.client import HTTPException, IncompleteRead, LineTooLong
 
+from litefs_django._litefs.replication.connection import wait_until_readable
 from litefs_django.forwarding.body import CHUNK_SIZE
 from litefs_django.forwarding.http_response import Response
 from litefs_django.forwarding.transport import MAX_LINE_LENGTH
@@ -45,7 +46,7 @@ class ResponseBody(Iterator[bytes]):
             while not self._is_released:
                 part = self._read()
                 if part is None:
-                    await _readable(self._sock)
+                    await wait_until_readable(self._sock)
                     continue
                 if part:
                     yield part
@@ -81,17 +82,6 @@ class ResponseBody(Iterator[bytes]):
             is_first = not self._is_released
             self._is_released = True
         return is_first
-
-
-async def _readable(sock: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    has_data = asyncio.Event()
-    descriptor = sock.fileno()
-    loop.add_reader(descriptor, has_data.set)
-    try:
-        await has_data.wait()
-    finally:
-        loop.remove_reader(descriptor)
 
 
 class _Plain:

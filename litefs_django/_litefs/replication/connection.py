@@ -97,11 +97,12 @@ async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) 
 async def wait_until_readable(readable: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     is_readable = asyncio.Event()
-    loop.add_reader(readable, is_readable.set)
+    descriptor = readable.fileno()  # a socket that is closed during the wait has none
+    loop.add_reader(descriptor, is_readable.set)
     try:
         await is_readable.wait()
     finally:
-        loop.remove_reader(readable)
+        loop.remove_reader(descriptor)
 
 
 def detect_dead_peer(connection: Connection, seconds: float) -> None:
