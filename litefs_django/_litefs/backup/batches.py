@@ -147,7 +147,7 @@ class BatchReader:
         """Return True if only a snapshot can contain this transaction."""
         # Another page size means a new database with the same name.
         if header.page_size != previous.page_size or self._is_broken(header.last):
-            # This may end a batch. The next batch then asks again, but `is_broken` reports it only once.
+            # Remember the TXID: the next batch may ask again, and `is_broken` reports a file only once.
             self._skipped_txid = header.last
         return header.last == self._skipped_txid
 

@@ -17,10 +17,10 @@ _MAX_LOSS = 60 * SECOND  # a failover loses less
 class LocalData(Enum):
     """The state of this node's database, compared with the backup."""
 
-    COMPLETE = auto()  # it has all stored transactions
-    UNKNOWN = auto()  # LiteFS has deleted the file that would show that
-    BEHIND = auto()  # it lacks some, but no more than a failover loses
-    OUTDATED = auto()  # it lacks more, like an old disk image
+    COMPLETE = auto()  # the node has all stored transactions
+    UNKNOWN = auto()  # LiteFS has deleted the file that the comparison needs
+    BEHIND = auto()  # the node lacks only as much as a failover can lose
+    OUTDATED = auto()  # the node lacks more, like an old disk image
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -29,7 +29,7 @@ class Claimant:
         self._claimed_at = -math.inf
 
     def claim(self, mark: Mark, *, needs_consent: bool) -> None:
-        """Write the claim, but no more often than the owner reads it."""
+        """Write the claim, at most once in each HEARTBEAT. The owner reads it at that interval."""
         if time.monotonic() < self._claimed_at + HEARTBEAT:
             return
         litefs_id = self._cluster.own_id if needs_consent else ""

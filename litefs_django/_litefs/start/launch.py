@@ -125,7 +125,7 @@ def prepare_witness(
 ) -> Path:
     """Do the same as `prepare` for a witness."""
     directory_locks = _lock_directories(settings)
-    # A witness has no LiteFS to create this directory, by which directory_locks.py recognizes a DATA_PATH.
+    # directory_locks.py recognizes a DATA_PATH by this directory. A witness has no LiteFS that would create it.
     with suppress(OSError):
         (settings.data_path / "dbs").mkdir(exist_ok=True)
     wait_for_address(settings, report)

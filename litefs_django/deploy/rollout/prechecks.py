@@ -93,7 +93,7 @@ class Clearance:
     def report(self, *, shows_all: bool) -> None:
         """Print the warnings. Unless `shows_all`, only count those that the deployed release had, too."""
         if self.refusals and self._console.verbosity < 2:
-            # They would bury the errors at each attempt.
+            # The warnings would bury the errors at each attempt.
             if count := len(self.warnings) + len(self._lasting):
                 self._console.note(f"{count} warning{pluralize(count)}, which --verbosity 2 shows.")
             return

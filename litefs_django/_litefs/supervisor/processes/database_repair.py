@@ -200,7 +200,7 @@ class DatabaseRepair(Watch):
             return self._obstacles.for_primary()
         if obstacle := self._obstacles.for_replacing(name):
             return obstacle
-        # That search can take seconds, in which LiteFS may have restarted, or become the primary.
+        # Looking for obstacles can take seconds. LiteFS may have restarted by now, or become the primary.
         if run == self.run and not self._report().is_primary:
             logger.warning("restarting LiteFS to replace the damaged %s", name)
             self._obstacles.record_attempt()
