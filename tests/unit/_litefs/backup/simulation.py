@@ -179,12 +179,14 @@ class Node:
             for _ in range(2):
                 time.sleep(0.1)
                 self.disk.change(self.choose)
-            states[int(time.time()) + 0.999] = self.state
+            # With a real clock, the next second may have begun since the commit.
+            states[self.disk.headers[-1].time // 1000 + 0.999] = self.state
             self.wait(1, maintains=maintains)
         return states
 
     def wait(self, seconds: float, *, maintains: bool = True) -> None:
-        time.sleep(int(time.time()) + seconds + 0.02 - time.time())
+        now = time.time()
+        time.sleep(int(now) + seconds + 0.02 - now)
         self.tick(maintains=maintains)
 
     @property
