@@ -176,7 +176,8 @@ class Command(LiteFSCommand):
             raise CommandError("--witness runs no command.")
         if is_bootstrap and not settings.has_lease_process:
             raise CommandError(
-                f'--bootstrap needs LITEFS["LEADER_ELECTION"] = "raft", but it is {settings.leader_election!r}.'
+                f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}, and --bootstrap is only for "raft". '
+                "Start this node without that option."
             )
 
     def _run_without_litefs(self, command: list[str], migration: tuple[str, ...]) -> None:

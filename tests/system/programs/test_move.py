@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -76,6 +77,7 @@ import os
 from django.db import migrations
 
 def add_sql(apps, editor):
+    apps.get_model("shop", "Quoted").objects.exists()
     editor.execute("CREATE TABLE log (item int, amount numeric)")
     if editor.connection.vendor == "sqlite":
         editor.execute("CREATE TABLE search (item int)")
@@ -91,6 +93,13 @@ def add_sql(apps, editor):
 class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
     operations = [migrations.RunPython(add_sql)]
+"""
+ROUTER = """
+class Router:
+    def db_for_read(self, model, **hints):
+        return "old"
+
+DATABASE_ROUTERS = [Router()]
 """
 FILL = f"""
 from datetime import timedelta
@@ -130,11 +139,12 @@ assert Item.objects.create().pk == 2027000
 class Site:
     directory: Path
     old: dict[str, Any]
+    more_settings: str = ""
 
     def manage(self, databases: dict[str, Any], *arguments: str) -> subprocess.CompletedProcess[str]:
         (self.directory / "settings.py").write_text(
             'INSTALLED_APPS = ["litefs_django", "shop"]\nLITEFS = {"ENABLED": False}\nSECRET_KEY = "a"\n'
-            f'DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"\nDATABASES = {databases}'
+            f'DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"\nDATABASES = {databases}\n{self.more_settings}'
         )
         command = [sys.executable, "-B", "-m", "django", *arguments, "--settings=settings"]
         return subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
@@ -236,6 +246,15 @@ def test_rows_that_a_policy_hides(site: Site, tmp_path: Path) -> None:
     site.execute("ALTER TABLE shop_pair ENABLE ROW LEVEL SECURITY")
     site.old["USER"] = "reader"
     check_refusal(site.move(tmp_path), tmp_path, "shop_pair", "row-level security")
+
+
+def test_the_hint_for_a_router(site: Site, tmp_path: Path) -> None:
+    site.more_settings = ROUTER
+    refused = site.move(tmp_path)
+    assert "A migration uses the old database" in refused.stderr
+    assert list(tmp_path.iterdir()) == []
+    site.more_settings += re.findall(r"Set (\w+ = \S+),", refused.stderr)[0]
+    assert "Copied 507 rows of 7 tables" in site.move(tmp_path).stdout
 
 
 def check_refusal(ended: subprocess.CompletedProcess[str], directory: Path, *expected: str) -> None:

@@ -24,7 +24,7 @@ from litefs_django.checks import caches_sessions_uploads, configuration, machine
 from tests.support.machine import ROOT, SECRET, free_ports
 from tests.unit._litefs.raft.test_lease_status import state_json
 from tests.unit._litefs.replication.test_unreplicated import save, write_ltx
-from tests.unit.configuring import OURS, Configure, ids, run
+from tests.unit.configuring import OURS, TWO_NODES, Configure, ids, run
 
 
 def raft(count: int, **this: Any) -> dict[str, Any]:
@@ -161,6 +161,12 @@ def test_litefs_run_options_for_witness(configure: Configure) -> None:
     configure(raft(3))
     with pytest.raises(CommandError, match=r'Start it without --witness, or set "WITNESS": True\.'):
         call_command("litefs_run", "--witness")
+
+
+def test_bootstrap_without_raft(configure: Configure) -> None:
+    configure(TWO_NODES)
+    with pytest.raises(CommandError, match=r"is 'static', and --bootstrap is only for .* without that option"):
+        call_command("litefs_run", "--bootstrap", "true")
 
 
 @pytest.mark.parametrize("arguments", [[], ["web1"]])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from io import StringIO
 from pathlib import Path
@@ -73,6 +74,15 @@ def test_one_node_that_has_never_run(one_node: dict[str, Any]) -> None:
         "disk": "ok",
     }
     assert found[0]["message"] == "1 node, this one is 'a'; the primary is 'a'"
+
+
+def test_the_hint_for_debug(one_node: dict[str, Any], configure: Configure) -> None:
+    site: dict[str, Any] = {"DEBUG": True}
+    configure(one_node | {"ENABLED": not site["DEBUG"]})
+    (disabled,) = findings()
+    exec(re.findall(r"set (\w+ = \w+)", disabled["hint"])[0], {}, site)
+    configure(one_node | {"ENABLED": not site["DEBUG"]})
+    assert findings()[0]["message"] == "1 node, this one is 'a'; the primary is 'a'"
 
 
 def test_on_another_system(one_node: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
