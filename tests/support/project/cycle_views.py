@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
-import sys
+import os
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -146,7 +146,9 @@ def _run_child() -> None:
         add(f"child saw {Author.objects.count()}")
     except Exception as error:
         print(f"child: {type(error).__name__}", flush=True)
-        sys.exit(1)
+        os._exit(1)
+    # In older Pythons, the normal exit gives code 1 if a thread of a ThreadPoolExecutor has forked.
+    os._exit(0)
 
 
 def fork(request: HttpRequest) -> JsonResponse:
