@@ -48,8 +48,10 @@ HEAVY_FAULTS = (
     "tests/faults/test_power_cuts.py",
     "tests/faults/test_soak.py",
 )
+# These compare with gunicorn's own workers, which drop connections beside five other test processes.
+ORACLE = "tests/unit/server/test_oracle.py"
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
-LONG_COMPUTATIONS = "tests/unit/server/test_oracle.py::test_long_computations"
+LONG_COMPUTATIONS = f"{ORACLE}::test_long_computations"
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
@@ -133,7 +135,8 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines(STOPPED_UPGRADES),
     ],
     "the oldest Python and Django": [
-        Program("oldest", ALSO_ON_OLDEST),
+        Program("oldest", [*ALSO_ON_OLDEST, f"--ignore={ORACLE}"]),
+        Program("oldest", ["-n", "0", ORACLE]),
     ],
 }
 

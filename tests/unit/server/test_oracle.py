@@ -21,8 +21,9 @@ def compare(ours: Outcome, stock: Outcome) -> None:
     check_duration(stock.seconds, below=LIMIT)
     if stock.seconds >= LIMIT:
         return  # a lasting overload on this machine, which `check_duration` reports
-    if any("ServerDisconnectedError" in status for status in stock.statuses):
-        # gunicorn closes a connection whose request is seconds late. There is then nothing to compare with.
+    if any("ServerDisconnectedError" in status or "reset by peer" in status for status in stock.statuses):
+        # gunicorn closes a connection whose request is seconds late. If the request has just arrived, the client sees
+        # a reset. There is then nothing to compare with.
         raise MachineTooSlow("The stock worker has closed a connection.")
     assert set(stock.statuses) <= {"101", "200"}, stock.log
     assert ours.statuses == stock.statuses, f"{ours.seconds:.1f} s, stock {stock.seconds:.1f} s\n{ours.log}"
