@@ -1,4 +1,4 @@
-"""A plugin of pytest that decides which test may run again, and which may be left out.
+"""A plugin of pytest that decides how long a test may run, which may run again, and which may be left out.
 
 Only a test that has raised MachineTooSlow, and nothing else, runs again (`only_rerun` in pyproject.toml). With
 LITEFS_TEST_NO_SKIPS=1, a skipped test fails. The summary names the versions for which the verdicts hold.
@@ -6,6 +6,7 @@ LITEFS_TEST_NO_SKIPS=1, a skipped test fails. The summary names the versions for
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import platform
 import sqlite3
@@ -15,6 +16,7 @@ from typing import TypeVar
 
 import django
 import pytest
+from _pytest.faulthandler import fault_handler_stderr_fd_key
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
@@ -35,6 +37,14 @@ def check_duration(seconds: float, *, below: float, at_least: float = 0.0) -> No
     if seconds >= below:
         caller = sys._getframe(1)
         _delays.append(f"{caller.f_code.co_filename}:{caller.f_lineno}: {seconds:.3f} s, not less than {below:g} s")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Keep pytest from ending the process after `faulthandler_timeout` if the test has a timeout of its own."""
+    if marker := item.get_closest_marker("timeout"):
+        stderr = item.config.stash[fault_handler_stderr_fd_key]
+        faulthandler.dump_traceback_later(marker.args[0] + 60, file=stderr, exit=True)
 
 
 @pytest.hookimpl(wrapper=True)

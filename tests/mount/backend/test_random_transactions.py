@@ -5,7 +5,6 @@ LITEFS_TEST_MINUTES is the time to search with new transactions. Without it, a f
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import resource
 import shutil
@@ -203,7 +202,6 @@ def test_new_random_transactions(
     limits = resource.getrlimit(resource.RLIMIT_AS)
     request.addfinalizer(lambda: resource.setrlimit(resource.RLIMIT_AS, limits))
     resource.setrlimit(resource.RLIMIT_AS, (_MAX_MEMORY, limits[1]))
-    faulthandler.cancel_dump_traceback_later()  # pytest would end the process after faulthandler_timeout
     end = time.monotonic() + 60 * _MINUTES
     while time.monotonic() < end:
         program = random_program(Random(seed := randrange(1 << 32)), 12)

@@ -90,3 +90,13 @@ def test_the_summary_names_the_versions(tmp_path: Path) -> None:
 def test_a_skip_can_be_a_failure(tmp_path: Path) -> None:
     names, output = passed(tmp_path, "-k", "skipped", no_skips="1")
     assert not names & {"test_skipped", "test_module.py"}, output
+
+
+@pytest.mark.slow
+def test_a_test_can_have_a_longer_timeout(tmp_path: Path) -> None:
+    (tmp_path / "test_long.py").write_text(
+        "import pytest, time\n@pytest.mark.timeout(60)\ndef test_it(): time.sleep(3)"
+    )
+    options = ["-c", str(ROOT / "pyproject.toml"), "--rootdir=.", "-o", "faulthandler_timeout=2"]
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    subprocess.run([sys.executable, "-m", "pytest", *options, "."], cwd=tmp_path, env=inherited, check=True)
