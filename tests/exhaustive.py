@@ -52,6 +52,7 @@ HEAVY_FAULTS = (
 ORACLE = "tests/unit/server/test_oracle.py"
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
 LONG_COMPUTATIONS = f"{ORACLE}::test_long_computations"
+LIKE_A_DISK = ("tests/cluster/directories/test_like_a_disk.py", "tests/unit/files/test_like_a_disk.py")
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
@@ -80,7 +81,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         Tests(
             "tests",
             ["tests/unit", "tests/mount", "tests/cluster", "tests/system/programs"],
-            without=(LONG_COMPUTATIONS,),
+            without=(LONG_COMPUTATIONS, *LIKE_A_DISK),
             workers=3,
         ),
         Tests("third_party", ["tests/system/third_party"], without=(GALLERY, POPULAR)),
@@ -137,6 +138,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     "the oldest Python and Django": [
         Program("oldest", [*ALSO_ON_OLDEST, f"--ignore={ORACLE}"]),
         Program("oldest", ["-n", "0", ORACLE]),
+    ],
+    "generated calls on files": [
+        Tests("tests", list(LIKE_A_DISK), workers=2),
     ],
 }
 

@@ -22,9 +22,17 @@ from litefs_django.directories.database import CHUNK_SIZE, NAME
 from tests.support.cluster import Cluster
 from tests.support.variants import exhaustive
 
+
+class Content(bytes):
+    """Hypothesis reports a failure only if its arguments have a short representation."""
+
+    def __repr__(self) -> str:
+        return f"<{len(self)} bytes that begin with {self[:4]!r}>"
+
+
 names = st.sampled_from(["a", "b", "d", "d/a", "d/b", "d/e", "d/e/a", "d-x", "d0", "ü %_'.txt", "n" * 256])
 sizes = st.sampled_from([0, 1, 5, 4096, CHUNK_SIZE - 1, CHUNK_SIZE, CHUNK_SIZE + 1, 8 * CHUNK_SIZE + 1])
-contents = st.builds(lambda size, seed: Random(seed).randbytes(size), sizes, st.integers(0, 9))
+contents = st.builds(lambda size, seed: Content(Random(seed).randbytes(size)), sizes, st.integers(0, 9))
 modes = st.sampled_from(["rb", "r+b", "wb", "w+b", "ab", "a+b", "xb"])
 slots = st.integers(0, 1)
 
@@ -124,6 +132,7 @@ def content_of(root: Path) -> dict[str, object]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("examples", [20, exhaustive(300)])
 @pytest.mark.parametrize("role", [exhaustive("primary"), "replica"])
 def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) -> None:

@@ -61,8 +61,7 @@ def test_same_responses(interface: str, traffic: Callable[[], list[Request]]) ->
 @pytest.mark.parametrize(
     ("kind", "seed", "seconds"),
     [
-        *((kind, 1, 6) for kind in KINDS),
-        *(("mixture", seed, 6) for seed in (2, 3, 4)),
+        *((kind, 1, 6) for kind in KINDS if kind != "mixture"),
         # Traffic that waits takes no longer beside other tests, so it can be close to the limit.
         ("service", 5, 26),
         ("streams", 5, 26),
@@ -74,6 +73,9 @@ def test_one_kind(interface: str, kind: str, seed: int, seconds: float) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("kind", ["gallery", "reports"])
-def test_long_computations(interface: str, kind: str) -> None:
-    compare_in_turn(generate(kind, seed=5, seconds=18), interface)
+@pytest.mark.parametrize(
+    ("kind", "seed", "seconds"),
+    [("gallery", 5, 18), ("reports", 5, 18), *(("mixture", seed, 6) for seed in (1, 2, 3, 4))],
+)
+def test_long_computations(interface: str, kind: str, seed: int, seconds: float) -> None:
+    compare_in_turn(generate(kind, seed=seed, seconds=seconds), interface)
