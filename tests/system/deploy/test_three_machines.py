@@ -228,7 +228,8 @@ def lose_a_certificate(machines: Machines) -> None:
     machines.run(3, "systemctl is-active litefs-certificates.timer; systemctl start litefs-certificates")
     machines.set_hosts({DOMAIN: [1]})
     reject = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; tcp dport 14000 reject; }'"
-    machines.run(3, f"{reject}; rm -r /var/lib/caddy/.local/share/caddy/certificates; systemctl reload caddy")
+    # After a reload, Caddy would still have the certificate in memory.
+    machines.run(3, f"{reject}; rm -r /var/lib/caddy/.local/share/caddy/certificates; systemctl restart caddy")
     script = f"{(ROOT / 'litefs_django/deploy/as_root/machine.sh').read_text()}\ncertificate_errors {DOMAIN}"
     wait_until(lambda: "connection refused" in machines.run(3, "bash", input=script), "the journal has the reason")
     machines.run(3, "nft delete table ip t; systemctl start litefs-certificates; test -s /etc/litefs-site/orders")
