@@ -13,8 +13,11 @@ from pathlib import Path
 
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
+from litefs_django.forwarding.signing import HOP
 
 _MAX_WAITING = 1000  # requests
+# Seconds. A node that has forwarded a request must get the refusal within the default FORWARDING_TIMEOUT.
+_MAX_FORWARDED_WAIT = 15.0
 _MAX_BODY = 64 * 1024  # bytes; a larger request counts as a write, and its body stays in the socket
 _MAX_HEAD = 2 * 1024 * 1024
 _CHUNK = 64 * 1024
@@ -23,6 +26,7 @@ _LAST_RESPONSES = 2.0  # seconds that `close` waits for them
 _VISITOR_CHECK_INTERVAL = 1.0  # seconds until a waiting request notices that its visitor has left
 _END_OF_HEAD = b"\r\n\r\n"
 _MUST_WAIT_HEADER = f"\r\n{MUST_WAIT}:".lower().encode()
+_HOP_HEADER = f"\r\n{HOP}:".lower().encode()
 _STREAMING_HEADERS = {b"transfer-encoding", b"upgrade", b"expect"}  # such a request cannot be read in advance
 _REFUSAL = (
     f"HTTP/1.1 503 Service Unavailable\r\nRetry-After: {RETRY_AFTER}\r\nCache-Control: no-store\r\n"
@@ -40,6 +44,11 @@ class _Request:
     start: bytes
     is_whole: bool
     refusal: bytes = _REFUSAL
+
+    @property
+    def max_wait(self) -> float:
+        head = self.start.partition(_END_OF_HEAD)[0]
+        return _MAX_FORWARDED_WAIT if _HOP_HEADER in head.lower() else MAX_WAIT
 
 
 class WaitingRoom:
@@ -113,12 +122,12 @@ class WaitingRoom:
         visit.add_done_callback(self._visits.discard)
 
     async def _attend(self, connection: socket.socket, has_server: asyncio.Future[bool]) -> None:
-        deadline = time.monotonic() + MAX_WAIT
+        began = time.monotonic()
         source, target = await asyncio.open_unix_connection(sock=connection, limit=_MAX_HEAD)
         try:
             async with asyncio.timeout(MAX_WAIT):
                 request = await _read_request(source, target)
-            await self._respond(request, has_server, deadline)
+            await self._respond(request, has_server, began + request.max_wait)
         except _BROKEN:
             # The request is invalid, or one side has left. No response is possible.
             pass

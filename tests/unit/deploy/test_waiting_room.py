@@ -14,11 +14,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django._litefs.system import unix_socket
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.on_machine import waiting_room
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
+from litefs_django.forwarding.signing import HOP
 from tests.support.machine import wait_until
 
 LARGE = b"x" * 3_000_000
@@ -73,14 +75,14 @@ def room(directory: Path) -> Iterator[WaitingRoom]:
 
 @pytest.fixture
 def send(directory: Path) -> Send:
-    def request(path: str, body: bytes) -> tuple[int, str, bytes]:
+    def request(path: str, body: bytes, headers: dict[str, str]) -> tuple[int, str, bytes]:
         with closing(HTTPConnection("site")) as connection:
             connection.sock = unix_socket.connect(directory / "site", 30)
-            connection.request("POST", path, body)
+            connection.request("POST", path, body, headers)
             response = connection.getresponse()
             return response.status, response.getheader("Retry-After", ""), response.read()
 
-    return lambda path, body=b"text": run_in_thread(lambda: request(path, body))
+    return lambda path, body=b"text", headers={}: run_in_thread(lambda: request(path, body, headers))
 
 
 def test_writes_wait_while_reads_are_answered(room: WaitingRoom, send: Send) -> None:
@@ -101,6 +103,20 @@ def test_refusals(room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch
         room.release(has_server=False)
     assert small.result() == (503, "2", b"the site's page")
     assert large.result() == (503, "10", b"Nothing was saved because the server was unavailable. Please try again.\n")
+
+
+def test_a_forwarded_write_is_refused_before_its_sender_gives_up(
+    room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a large migration, a replica's server starts long before the primary's."""
+    assert LiteFSSettings.__dataclass_fields__["forwarding_timeout"].default > waiting_room._MAX_FORWARDED_WAIT
+    monkeypatch.setattr(waiting_room, "_MAX_FORWARDED_WAIT", 0.1)
+    direct = send("/write", f"\r\n{HOP}: only text".encode())
+    wait_until(lambda: room.waiting, "it waits")
+    assert send("/write", headers={HOP: "signature"}).result()[0] == 503
+    assert send("/write", LARGE, {HOP: "signature"}).result()[0] == 503
+    room.release(has_server=True)
+    assert direct.result()[0] == 200
 
 
 def test_reads_wait_if_the_reader_has_died(room: WaitingRoom, send: Send, directory: Path) -> None:
