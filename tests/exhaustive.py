@@ -55,6 +55,7 @@ LONG_COMPUTATIONS = f"{ORACLE}::test_long_computations"
 LIKE_A_DISK = ("tests/cluster/directories/test_like_a_disk.py", "tests/unit/files/test_like_a_disk.py")
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
+FIRST_YEAR = "test_first_year.py::test_first_year"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
 
@@ -112,7 +113,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines(*LONG_UPGRADES),
     ],
     "machines: the first year": [
-        on_machines("test_first_year.py"),
+        on_machines(FIRST_YEAR),
     ],
     "machines: other setups": [
         on_machines("test_other_clusters.py", "test_balancer.py", "test_dns.py"),
@@ -141,6 +142,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     ],
     "generated calls on files": [
         Tests("tests", list(LIKE_A_DISK), workers=2),
+    ],
+    "machines: a recovery and other systems": [
+        on_machines("test_first_year.py", without=(FIRST_YEAR,)),
     ],
 }
 

@@ -180,7 +180,7 @@ def undo_a_migration(project: Project, machines: Machines) -> None:
     output = project.deploy("restore", moment, answers="y\n")
     assert output.endswith("Healthy.\n")
     assert [(texts(machines, it), page(machines, it)["release"]) for it in (1, 2, 3)] == [(saved, release)] * 3
-    ((number, kept),) = re.findall(r"(?s)present data on web(\d).*The old content is kept in (\S+)\.\n", output)
+    ((number, kept),) = re.findall(r"(?s)present data on web(\d).*?The old content is kept in (\S+)\.\n", output)
     assert machines.run(int(number), f"grep --count --text later {kept}") != "0\n"
 
 
