@@ -109,7 +109,9 @@ def test_a_forwarded_write_is_refused_before_its_sender_gives_up(
     room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a large migration, a replica's server starts long before the primary's."""
-    assert LiteFSSettings.__dataclass_fields__["forwarding_timeout"].default > waiting_room._MAX_FORWARDED_WAIT
+    timeout = LiteFSSettings.__dataclass_fields__["forwarding_timeout"].default
+    assert isinstance(timeout, float)
+    assert timeout > waiting_room._MAX_FORWARDED_WAIT
     monkeypatch.setattr(waiting_room, "_MAX_FORWARDED_WAIT", 0.1)
     direct = send("/write", f"\r\n{HOP}: only text".encode())
     wait_until(lambda: room.waiting, "it waits")
