@@ -58,9 +58,12 @@ def start_thread(thread: threading.Thread) -> None:
     """Start a thread. After an exception, it may run or not. Raise RuntimeError if no thread can be started."""
     try:
         thread.start()
-    except BaseException:
+    except BaseException as error:
         # If start() has left this lock taken, no other thread could start or end.
         _release(threading._active_limbo_lock)  # type: ignore[attr-defined]
+        if isinstance(error, KeyError) and error.args == (thread,) and error.__context__ is not None:
+            # The thread already runs, so the cleanup in start() has failed, and hides the signal handler's exception.
+            raise error.__context__ from None
         raise
 
 

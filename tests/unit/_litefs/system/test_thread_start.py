@@ -4,6 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.system.interrupts import start_thread
 
 PROGRAM = """
 import os, sys, threading
@@ -29,3 +36,21 @@ finally:
 
 def test_threads_can_start_after_an_interrupted_start() -> None:
     assert subprocess.check_output([sys.executable, "-c", PROGRAM], text=True) == "started\n"
+
+
+def test_the_exception_reaches_the_caller_if_the_thread_already_runs() -> None:
+    is_running = threading.Event()
+    thread = threading.Thread(target=is_running.set)
+
+    def interrupt(frame: FrameType, event: str, function: Any) -> None:
+        if event == "c_return" and function.__name__ in ("start_new_thread", "start_joinable_thread"):
+            assert is_running.wait(30)
+            raise TimeoutError
+
+    sys.setprofile(interrupt)
+    try:
+        with pytest.raises(TimeoutError):
+            start_thread(thread)
+    finally:
+        sys.setprofile(None)
+    thread.join()
