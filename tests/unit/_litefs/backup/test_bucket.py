@@ -206,4 +206,5 @@ def test_restore_outlasts_errors(node: Node, server: Imitation, tmp_path: Path, 
     server.fault = lambda request: error(403, "AccessDenied")
     with pytest.raises(BackupError, match="AccessDenied"):
         restored(BackupStore(node.store.url, patience=60), tmp_path / "restored")
-    assert len(server.requests) == 1
+    # Another test may probe this port, with a request that names no file.
+    assert len([request for request in server.requests if request != ("GET", "")]) == 1
