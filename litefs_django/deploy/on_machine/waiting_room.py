@@ -26,7 +26,7 @@ _LAST_RESPONSES = 2.0  # seconds that `close` waits for them
 _VISITOR_CHECK_INTERVAL = 1.0  # seconds until a waiting request notices that its visitor has left
 _END_OF_HEAD = b"\r\n\r\n"
 _MUST_WAIT_HEADER = f"\r\n{MUST_WAIT}:".lower().encode()
-_HOP_HEADER = f"\r\n{HOP}:".lower().encode()
+_HOP_HEADER = HOP.lower().encode()
 _STREAMING_HEADERS = {b"transfer-encoding", b"upgrade", b"expect"}  # such a request cannot be read in advance
 _REFUSAL = (
     f"HTTP/1.1 503 Service Unavailable\r\nRetry-After: {RETRY_AFTER}\r\nCache-Control: no-store\r\n"
@@ -43,12 +43,8 @@ class _Request:
     target: asyncio.StreamWriter
     start: bytes
     is_whole: bool
+    max_wait: float
     refusal: bytes = _REFUSAL
-
-    @property
-    def max_wait(self) -> float:
-        head = self.start.partition(_END_OF_HEAD)[0]
-        return _MAX_FORWARDED_WAIT if _HOP_HEADER in head.lower() else MAX_WAIT
 
 
 class WaitingRoom:
@@ -212,11 +208,12 @@ async def _read_request(source: asyncio.StreamReader, target: asyncio.StreamWrit
         # Further requests on this connection would pass unseen.
         kept = [line for line in lines if not line.lower().startswith(b"connection:")]
         head = b"\r\n".join([request_line, *kept, b"Connection: close"]) + _END_OF_HEAD
+    max_wait = _MAX_FORWARDED_WAIT if _HOP_HEADER in headers else MAX_WAIT
     length = int(headers.get(b"content-length", b"0"))
     if length > _MAX_BODY or _STREAMING_HEADERS.intersection(headers):
-        return _Request(source, target, head, is_whole=False)
+        return _Request(source, target, head, is_whole=False, max_wait=max_wait)
     body = await source.readexactly(length)
-    return _Request(source, target, head + body, is_whole=True)
+    return _Request(source, target, head + body, is_whole=True, max_wait=max_wait)
 
 
 async def _exchange(request: _Request, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
