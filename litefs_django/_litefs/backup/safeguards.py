@@ -42,6 +42,7 @@ class Safeguards:
         self._record = record
         self._claimant = Claimant(store, cluster)
         self._watch: SilenceWatch | None = None
+        self._seen_permit: Permit | None = None  # by the running check
 
     def end_watch(self) -> None:
         """Stop counting the owner's silence. The next check begins a new watch."""
@@ -96,7 +97,7 @@ class Safeguards:
 
     def _find_permit(self, mark: Mark | None, newest: Header) -> Permit | None:
         """Return the permit to replace this owner. One that names an earlier owner has expired."""
-        permit = self._record.permit()
+        permit = self._seen_permit = self._record.permit()
         if permit is None or permit.token != (mark.token if mark else ""):
             return None
         # litefs_recover grants its permit before it restores. The empty database must not become the newest state.
@@ -168,9 +169,9 @@ class Safeguards:
     def _refuse(self, mark: Mark | None, reason: str, *, needs_consent: bool = False) -> NoReturn:
         """Store the refusal, so that a restart does not end it. Report it to the owner, and raise Refused."""
         self._record.remember(refusal=reason, needs_consent=needs_consent)
-        # The permit of a restore would end this refusal. A forced one stays: an admin may just have granted it.
-        permit = self._record.permit()
-        if permit is None or not permit.is_forced:
+        # The permit of a restore would end this refusal. One that was granted during this check stays.
+        permit = self._seen_permit
+        if permit is not None and not permit.is_forced and permit == self._record.permit():
             self._record.revoke()
         # The owner reports a claim as a copy of its database. Another cluster is no copy.
         if mark is not None and not self._cluster.is_other_cluster(mark):

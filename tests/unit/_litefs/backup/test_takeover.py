@@ -218,6 +218,26 @@ def test_restored_cluster(node: Node, restore: Restore, is_running: bool) -> Non
     assert_states(restore, states)
 
 
+def test_a_refusal_keeps_a_permit_that_it_has_not_seen(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """litefs_recover grants one while the backup process runs."""
+    node.write(2)
+    new = Node(node.directory.with_name("new"), node.store)
+    new.cluster.cluster = "other"
+    permit = Permit(node.cluster.token, is_forced=False)
+    remember = new.record.remember
+
+    def grant_and_remember(**changes: object) -> None:
+        if changes.get("refusal"):
+            new.record.grant(permit)
+        remember(**changes)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(new.record, "remember", grant_and_remember)
+        new.write()
+    assert isinstance(new.error, Refused)
+    assert new.record.permit() == permit
+
+
 def test_backup_of_another_program(node: Node, storage: MemoryStorage) -> None:
     header = replace(node.store.header(*node.store.files(9)), after=0)
     storage.contents.clear()
