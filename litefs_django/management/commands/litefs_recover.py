@@ -3,7 +3,7 @@ from __future__ import annotations
 import json
 import sqlite3
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from django.db import OperationalError, connections
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.backup.errors import BackupError, NotInBackup
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import MountError
@@ -33,6 +34,7 @@ from litefs_django.moments import format_moment, parse_moment
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.catalog import Catalog
 
+_FILES = DIRECTORIES_DATABASE.name
 _PAUSE = 0.5  # seconds
 
 
@@ -58,9 +60,7 @@ class Command(LiteFSCommand):
         # Added databases come first. So tables in any other one show that they are complete, without the storage.
         with _errors_of("The site"):
             if not any(map(_has_tables, configured.values())):
-                for file, absence in self._plan_added(configured).items():
-                    with _errors_of(file):
-                        self._recover_added(file, absence, configured.values())
+                self._recover_all_added(configured)
         for file, database in configured.items():
             with _errors_of(file):
                 if _has_tables(database):
@@ -73,8 +73,8 @@ class Command(LiteFSCommand):
                         'first start, stop it, and check LITEFS["BACKUP"] and that its disk is mounted.'
                     )
 
-    def _plan_added(self, configured: Collection[str]) -> dict[str, str]:
-        """Return `why_absent` for each added database. Fail before any change if one database lacks the moment."""
+    def _recover_all_added(self, configured: Mapping[str, DatabaseWrapper]) -> None:
+        """Fail before any change if one database lacks the moment."""
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup.discovery import find_added, why_absent
         from litefs_django._litefs.backup.plan import plan
@@ -84,14 +84,38 @@ class Command(LiteFSCommand):
             with _errors_of(file):
                 return why_absent(self._open(file), self._moment, self._settings.backup_keep)
 
-        added = [file for file in find_added(self._url, configured) if not self._is_done(file)]
-        if not added:
-            return {}
-        self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
-        for file in configured:
-            if self._prepare(file):
-                plan(self._open(file), self._moment)
-        return dict(zip(added, in_parallel(check, added), strict=True))
+        found = find_added(self._url, configured)
+        added = [file for file in found if not self._is_done(file)]
+        has_other_files = _FILES in found and _FILES not in added and not self._may_continue(_FILES)
+        if not (added or has_other_files):
+            return
+        if added:
+            self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
+        plans = [plan(self._open(file), self._moment) for file in configured if self._prepare(file)]
+        absences = dict(zip(added, in_parallel(check, added), strict=True))
+        if has_other_files and plans:
+            with _errors_of(_FILES):
+                self._replace_files(configured.values())
+        for file, absence in absences.items():
+            with _errors_of(file):
+                self._recover_added(file, absence, configured.values())
+
+    def _replace_files(self, configured: Collection[DatabaseWrapper]) -> None:
+        """Restore the shared directories over those of an earlier start, which found no backup."""
+        from litefs_django._litefs.backup.catalog import Catalog
+        from litefs_django._litefs.backup.discovery import why_absent
+
+        catalog = Catalog(open_store(self._url, _FILES))
+        if not why_absent(catalog, self._moment, self._settings.backup_keep):
+            self.log(f"The primary first replaces {_FILES}, so that the files match the restored rows.")
+            with closing(copying.find_database(_FILES)) as database:
+                while not any(map(_has_tables, configured)):
+                    if not _is_primary(database):
+                        time.sleep(_PAUSE)
+                    elif self._restore(database, _FILES, replaces=True):
+                        break
+        # With an earlier permit, the replaced content could have become the backup's newest state.
+        self._grant(_FILES, catalog)
 
     def _recover_added(self, file: str, absence: str, configured: Collection[DatabaseWrapper]) -> None:
         with closing(copying.find_database(str(self._settings.mount_path / file))) as database:
@@ -125,10 +149,19 @@ class Command(LiteFSCommand):
         from litefs_django._litefs.backup.catalog import Catalog
 
         catalog = Catalog(open_store(self._url, file))
+        self._grant(file, catalog)
+        return catalog
+
+    def _grant(self, file: str, catalog: Catalog) -> None:
         record = NodeRecord(self._settings.data_path, file, catalog.store.url)
         if catalog.mark is not None or catalog.all_snapshots:
             record.grant(Permit(catalog.mark.token if catalog.mark else "", is_forced=False))
-        return catalog
+
+    def _may_continue(self, file: str) -> bool:
+        """Return True if this node has written the database's backup, or an earlier recovery has permitted that."""
+        record = NodeRecord(self._settings.data_path, file, open_store(self._url, file).url)
+        # The backup process revokes the permit after it has recorded its takeover.
+        return record.permit() is not None or record.has_written
 
     def _prepare(self, file: str) -> bool:
         """Let this node continue the backup. Return False if the newest state is wanted, and there is none."""
@@ -170,7 +203,8 @@ class Command(LiteFSCommand):
             time.sleep(_PAUSE)
         database.close()
 
-    def _restore(self, database: DatabaseWrapper, file: str) -> None:
+    def _restore(self, database: DatabaseWrapper, file: str, *, replaces: bool = False) -> bool:
+        """Return False if another node has restored it, or has become the primary."""
         from litefs_django._litefs.backup.restore import restore
 
         self.log(f"Restoring {file} from {self._url}.")
@@ -184,8 +218,8 @@ class Command(LiteFSCommand):
                     raise _NoTables(f"{file} had no tables at that time.")
             if not (chosen.is_newest and chosen.is_current):
                 self._carry_over_newest(file, part.path)
-            if _has_tables(database):
-                return
+            if not replaces and _has_tables(database):
+                return False
             if file in database_names().values():
                 self._record_moment(file, chosen.end.time / 1000)
             try:
@@ -194,9 +228,10 @@ class Command(LiteFSCommand):
                 if _is_primary(database):
                     raise
                 self._wait_until_saved(database)
-                return  # unless it has the import, the next primary repeats it
+                return False  # unless it has the import, the next primary repeats it
         self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
         self.log(f"Any writes that had not reached the backup are lost. {MAY_BE_REUSED}")
+        return True
 
     def _carry_over_newest(self, file: str, copy: Path) -> None:
         from litefs_django.db.handed_out.from_backup import carry_over_newest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Sequence
@@ -12,12 +13,14 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup.store import BackupStore
+from litefs_django.directories.database import NAME as FILES
 from tests.support.applications import python
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.machine import wait_until
 from tests.support.node import DATABASE, Node
+from tests.support.variants import exhaustive
 
 # The application's first line shows what a first request would find.
 FIRST_REQUEST = """
@@ -33,8 +36,8 @@ def make_site(make_cluster: MakeCluster, tmp_path: Path) -> MakeCluster:
     (tmp_path / "store").mkdir()
     directories = (tmp_path / f"cluster{number}" for number in count())
 
-    def make(size: int = 1) -> Cluster:
-        options = {"election": "static"} if size == 1 else {"LEASE_TTL": LONG_LEASE}
+    def make(size: int = 1, **options: object) -> Cluster:
+        options |= {"election": "static"} if size == 1 else {"LEASE_TTL": LONG_LEASE}
         return make_cluster(size, next(directories), BACKUP=f"file://{tmp_path}/store", **options)
 
     return make
@@ -87,6 +90,40 @@ def test_all_machines_are_lost(make_site: MakeCluster, tmp_path: Path) -> None:
     replica = third.replica
     replica.stop()
     assert start_restoring([replica], moment) == ["a c d"]  # the cluster has data
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "files"), [(1, ["upload"]), exhaustive(3, ["upload"]), exhaustive(3, [])])
+def test_files_return_after_a_start_with_a_wrong_url(
+    make_site: MakeCluster, tmp_path: Path, size: int, files: list[str]
+) -> None:
+    lost, new = make_site(shares_media=True).primary, make_site(size, server="gunicorn", shares_media=True)
+    lost.start_and_wait()
+    for name in files:
+        (lost.media / name).write_text("kept")
+    store(lost, "a")
+    wait_until_stored(lost, FILES)
+    lost.stop()
+
+    (tmp_path / "typo").mkdir()
+    for node in new.nodes:
+        node.litefs["BACKUP"] = f"file://{tmp_path}/typo"
+        node.start("--restore", application=python("import signal; print('up', flush=True); signal.pause()"))
+    for node in new.nodes:
+        node.wait_for_line("app | up")
+    (new.wait_settled().media / "of the empty site").mkdir()
+    new.wait_equal(FILES)
+    for node in new.nodes:
+        node.stop()
+        node.litefs["BACKUP"] = f"file://{tmp_path}/store"
+
+    assert start_restoring(new.nodes) == ["a"] * size
+    primary = new.wait_settled()
+    new.wait_equal(FILES)
+    assert [os.listdir(node.media) for node in new.nodes] == [files] * size
+    (primary.media / "later").write_text("new")
+    wait_until_stored(primary, FILES)
+    assert not backup_status(primary, FILES).error
 
 
 @pytest.mark.slow
