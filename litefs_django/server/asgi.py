@@ -49,6 +49,7 @@ def _note_thread(**kwargs: object) -> None:
 
 class Worker(UvicornWorker):
     wsgi: Callable[..., Any]
+    _heartbeat: asyncio.Task[None] | None = None
 
     def load_wsgi(self) -> None:
         super().load_wsgi()
@@ -72,6 +73,17 @@ class Worker(UvicornWorker):
         guard = Guard(self, threads, _CONNECTIONS * self.cfg.worker_connections, is_asgi=True)
         self.wsgi = Application(self.wsgi, guard)
         super().run()
+
+    async def callback_notify(self) -> None:
+        # uvicorn calls this only after ten turns of its event loop. Beside many threads that compute, a turn can take
+        # seconds, so gunicorn would abort a worker that still answers.
+        if self._heartbeat is None:
+            self._heartbeat = asyncio.create_task(self._keep_notifying())
+
+    async def _keep_notifying(self) -> None:
+        while self.alive:
+            self.notify()
+            await asyncio.sleep(min(1, self.timeout or 1))
 
     def is_accepting(self) -> bool:
         return bool(self.alive)

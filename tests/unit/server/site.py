@@ -53,6 +53,14 @@ async def poll(request: HttpRequest) -> HttpResponse:
     return HttpResponse()
 
 
+async def slow_turns(request: HttpRequest) -> HttpResponse:
+    """Make each turn of the event loop slow, as many threads that compute do."""
+    for _ in range(12):
+        time.sleep(0.5)
+        await asyncio.sleep(0)
+    return HttpResponse()
+
+
 def freeze(request: HttpRequest) -> HttpResponse:
     """Keep the GIL, as a faulty extension does."""
     ctypes.PyDLL(None).system(b'echo began freeze >> "$SITE_PATH/events"; sleep 600')
@@ -165,6 +173,7 @@ urlpatterns = [
     path("wait/<name>/", wait_for_gate),
     path("other/<name>/", wait_for_gate),
     path("poll/", poll),
+    path("turns/", slow_turns),
     path("freeze/", freeze),
     path("crash/", crash),
     path("port/", port),

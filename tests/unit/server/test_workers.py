@@ -506,6 +506,13 @@ def test_a_frozen_worker_logs_its_stacks(start: Start) -> None:
     server.wait_for(lambda: "in freeze" in server.log, "the stack is logged")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["asgi"], indirect=True)
+def test_gunicorn_keeps_a_worker_whose_event_loop_is_slow(start: Start) -> None:
+    server = start("timeout = 4")
+    assert server.get("/turns/").status == 200
+
+
 def test_the_time_of_an_upload_is_no_wait(start: Start) -> None:
     """A deployed site refuses a request that has waited for a minute, according to this header."""
     server, began = start(""), int(time.time()) + 1
