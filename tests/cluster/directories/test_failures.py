@@ -16,6 +16,7 @@ from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.directories.database import NAME
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
+from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 from tests.support.variants import exhaustive
@@ -148,6 +149,17 @@ def test_the_backup_has_rows_and_files_of_one_moment(start_cluster: MakeCluster,
     assert node.tags() == ["a.txt"]
     assert {path.name: path.read_text() for path in node.media.iterdir()} == {"a.txt": "first"}
     assert (node.media / marker("b.txt")).exists(), "a new upload must not get the URL of a lost one"
+
+
+@pytest.mark.slow
+def test_the_space_of_deleted_files_can_be_returned(start_cluster: MakeCluster) -> None:
+    (node,) = start_cluster(1, **SITE).nodes
+    (node.media / "a").write_text("kept")
+    # Deleted content stays for a minute, so make the same free pages at once.
+    execute(node.database(NAME), "CREATE TABLE deleted AS SELECT zeroblob(5000000)", "DROP TABLE deleted")
+    assert "has shrunk" in node.succeed("litefs_shrink", "--noinput", NAME)
+    (node.media / "b").write_text("new")
+    assert [read(node.media / name) for name in ("a", "b")] == ["kept", "new"]
 
 
 @pytest.mark.slow
