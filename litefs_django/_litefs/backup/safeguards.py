@@ -42,7 +42,7 @@ class Safeguards:
         self._record = record
         self._claimant = Claimant(store, cluster)
         self._watch: SilenceWatch | None = None
-        self._seen_permit: Permit | None = None  # by the running check
+        self._seen_permit: Permit | None = None  # the one that the current check has read
 
     def end_watch(self) -> None:
         """Stop counting the owner's silence. The next check begins a new watch."""

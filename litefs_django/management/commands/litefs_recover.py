@@ -16,6 +16,7 @@ from django.db import OperationalError, connections
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.backup.errors import BackupError, NotInBackup
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
+from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
@@ -74,7 +75,7 @@ class Command(LiteFSCommand):
                     )
 
     def _recover_all_added(self, configured: Mapping[str, DatabaseWrapper]) -> None:
-        """Fail before any change if one database lacks the moment."""
+        """Restore the added databases. Fail before any change if one database lacks the moment."""
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup.discovery import find_added, why_absent
         from litefs_django._litefs.backup.plan import plan
@@ -86,36 +87,53 @@ class Command(LiteFSCommand):
 
         found = find_added(self._url, configured)
         added = [file for file in found if not self._is_done(file)]
-        has_other_files = _FILES in found and _FILES not in added and not self._may_continue(_FILES)
-        if not (added or has_other_files):
+        with _errors_of(_FILES):
+            files = self._find_pending_files() if _FILES in found else None
+        if not added and files is None:
             return
         if added:
             self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
         plans = [plan(self._open(file), self._moment) for file in configured if self._prepare(file)]
-        absences = dict(zip(added, in_parallel(check, added), strict=True))
-        if has_other_files and plans:
+        if not plans:  # a site without tables keeps its files
+            files = None
+        others = [file for file in added if file != _FILES or files is None]
+        absences = dict(zip(others, in_parallel(check, others), strict=True))
+        if files is not None:
             with _errors_of(_FILES):
-                self._replace_files(configured.values())
+                self._recover_files(files, configured.values())
         for file, absence in absences.items():
             with _errors_of(file):
                 self._recover_added(file, absence, configured.values())
 
-    def _replace_files(self, configured: Collection[DatabaseWrapper]) -> None:
-        """Restore the shared directories over those of an earlier start, which found no backup."""
+    def _find_pending_files(self) -> Catalog | None:
+        """Return the backup of the shared directories if another cluster wrote it, and it is not restored yet."""
         from litefs_django._litefs.backup.catalog import Catalog
         from litefs_django._litefs.backup.discovery import why_absent
 
         catalog = Catalog(open_store(self._url, _FILES))
-        if not why_absent(catalog, self._moment, self._settings.backup_keep):
-            self.log(f"The primary first replaces {_FILES}, so that the files match the restored rows.")
-            with closing(copying.find_database(_FILES)) as database:
-                while not any(map(_has_tables, configured)):
-                    if not _is_primary(database):
-                        time.sleep(_PAUSE)
-                    elif self._restore(database, _FILES, replaces=True):
-                        break
-        # With an earlier permit, the replaced content could have become the backup's newest state.
-        self._grant(_FILES, catalog)
+        if catalog.mark is None or catalog.mark.cluster in (None, read_cluster_id(self._settings.data_path)):
+            return None
+        if NodeRecord(self._settings.data_path, _FILES, catalog.store.url).permit() is not None:
+            return None
+        return None if why_absent(catalog, self._moment, self._settings.backup_keep) else catalog
+
+    def _recover_files(self, catalog: Catalog, configured: Collection[DatabaseWrapper]) -> None:
+        """Restore the shared directories, also over those of an earlier start that found no backup."""
+        with closing(copying.find_database(str(self._settings.mount_path / _FILES))) as database:
+            if not _is_primary(database):
+                self._log_waiting(_FILES)
+            while not any(map(_has_tables, configured)):
+                if not _is_primary(database):
+                    time.sleep(_PAUSE)
+                    continue
+                if _has_tables(database):
+                    self.stderr.write(
+                        f"WARNING: The backup replaces the shared files of an earlier start. Their {_FILES} is kept "
+                        f"in {self._settings.data_path / 'replaced'}."
+                    )
+                if self._restore(database, _FILES, replaces=True):
+                    break
+        self._grant(_FILES, catalog)  # only now, because the permit shows that the files are restored
 
     def _recover_added(self, file: str, absence: str, configured: Collection[DatabaseWrapper]) -> None:
         with closing(copying.find_database(str(self._settings.mount_path / file))) as database:
@@ -157,12 +175,6 @@ class Command(LiteFSCommand):
         if catalog.mark is not None or catalog.all_snapshots:
             record.grant(Permit(catalog.mark.token if catalog.mark else "", is_forced=False))
 
-    def _may_continue(self, file: str) -> bool:
-        """Return True if this node has written the database's backup, or an earlier recovery has permitted that."""
-        record = NodeRecord(self._settings.data_path, file, open_store(self._url, file).url)
-        # The backup process revokes the permit after it has recorded its takeover.
-        return record.permit() is not None or record.has_written
-
     def _prepare(self, file: str) -> bool:
         """Let this node continue the backup. Return False if the newest state is wanted, and there is none."""
         from litefs_django._litefs.backup.plan import plan
@@ -181,7 +193,7 @@ class Command(LiteFSCommand):
 
     def _restore_or_wait(self, database: DatabaseWrapper, file: str) -> None:
         if not _is_primary(database):
-            self.log(f"Waiting until the primary has restored {file}. It needs --restore, too.")
+            self._log_waiting(file)
         while True:
             evidence = Evidence(database.database_file)
             if _has_tables(database):
@@ -192,6 +204,9 @@ class Command(LiteFSCommand):
                 self._restore(database, file)
             else:
                 time.sleep(_PAUSE)
+
+    def _log_waiting(self, file: str) -> None:
+        self.log(f"Waiting until the primary has restored {file}. It needs --restore, too.")
 
     def _wait_until_saved(self, database: DatabaseWrapper) -> None:
         """Return once the cluster has this node's transactions, or has replaced them."""
@@ -204,7 +219,7 @@ class Command(LiteFSCommand):
         database.close()
 
     def _restore(self, database: DatabaseWrapper, file: str, *, replaces: bool = False) -> bool:
-        """Return False if another node has restored it, or has become the primary."""
+        """Import the backup, over existing tables only with `replaces`. Return True if the import has succeeded."""
         from litefs_django._litefs.backup.restore import restore
 
         self.log(f"Restoring {file} from {self._url}.")

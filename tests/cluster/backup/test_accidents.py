@@ -93,10 +93,14 @@ def test_all_machines_are_lost(make_site: MakeCluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size", "files"), [(1, ["upload"]), exhaustive(3, ["upload"]), exhaustive(3, [])])
-def test_files_return_after_a_start_with_a_wrong_url(
-    make_site: MakeCluster, tmp_path: Path, size: int, files: list[str]
+@pytest.mark.parametrize(
+    ("size", "files", "mistake"),
+    [(1, ["upload"], "disk"), exhaustive(3, ["upload"], "disk"), exhaustive(3, [], "url")],
+)
+def test_files_return_after_a_start_without_the_backup(
+    make_site: MakeCluster, tmp_path: Path, size: int, files: list[str], mistake: str
 ) -> None:
+    """The first start has a wrong URL, or finds an empty mount point."""
     lost, new = make_site(shares_media=True).primary, make_site(size, server="gunicorn", shares_media=True)
     lost.start_and_wait()
     for name in files:
@@ -105,22 +109,28 @@ def test_files_return_after_a_start_with_a_wrong_url(
     wait_until_stored(lost, FILES)
     lost.stop()
 
-    (tmp_path / "typo").mkdir()
+    empty = tmp_path / ("store" if mistake == "disk" else "typo")
+    (tmp_path / "store").rename(tmp_path / "away")
+    empty.mkdir()
     for node in new.nodes:
-        node.litefs["BACKUP"] = f"file://{tmp_path}/typo"
+        node.litefs["BACKUP"] = f"file://{empty}"
         node.start("--restore", application=python("import signal; print('up', flush=True); signal.pause()"))
     for node in new.nodes:
         node.wait_for_line("app | up")
     (new.wait_settled().media / "of the empty site").mkdir()
     new.wait_equal(FILES)
+    wait_until_stored(new.primary, FILES)
     for node in new.nodes:
         node.stop()
         node.litefs["BACKUP"] = f"file://{tmp_path}/store"
+    shutil.rmtree(empty)
+    (tmp_path / "away").rename(tmp_path / "store")
 
     assert start_restoring(new.nodes) == ["a"] * size
     primary = new.wait_settled()
     new.wait_equal(FILES)
     assert [os.listdir(node.media) for node in new.nodes] == [files] * size
+    assert any(node.found("replaces the shared files of an earlier start") for node in new.nodes)
     (primary.media / "later").write_text("new")
     wait_until_stored(primary, FILES)
     assert not backup_status(primary, FILES).error
