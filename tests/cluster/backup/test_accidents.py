@@ -14,7 +14,7 @@ import pytest
 
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django.directories.database import NAME as FILES
-from tests.support.applications import python
+from tests.support.applications import IDLE, python
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
@@ -114,9 +114,9 @@ def test_files_return_after_a_start_without_the_backup(
     empty.mkdir()
     for node in new.nodes:
         node.litefs["BACKUP"] = f"file://{empty}"
-        node.start("--restore", application=python("import signal; print('up', flush=True); signal.pause()"))
+        node.start("--restore", application=python(IDLE))
     for node in new.nodes:
-        node.wait_for_line("app | up")
+        node.wait_for_line("app | application runs")
     (new.wait_settled().media / "of the empty site").mkdir()
     new.wait_equal(FILES)
     wait_until_stored(new.primary, FILES)
