@@ -1,4 +1,4 @@
-"""Uploads in a shared directory, beside those in the database of the last release.
+"""Uploads in a shared directory, beside those in the database of the last release without one.
 
 Two clusters of three nodes under gunicorn take turns. A view on the primary stores each upload with a row, and the
 view `serve` sends it from the primary and from a replica. The page looks for 60 thumbnails that exist. Each figure is a
@@ -22,7 +22,7 @@ from urllib.parse import urlencode
 from litefs_django.deploy.node_settings import SHARED_STORAGE, STORAGE
 from litefs_django.directories.database import NAME
 from tests.benchmarks.sides import running
-from tests.released import LAST
+from tests.released import SIXTH
 from tests.support.cluster import Cluster
 from tests.support.node import Node
 
@@ -38,7 +38,7 @@ Times = dict[str, dict[Cluster, list[float]]]
 
 def run() -> list[dict[str, Any]]:
     with (
-        running(**_options(STORAGE), release=LAST) as old,
+        running(**_options(STORAGE), release=SIXTH) as old,
         running(**_options(SHARED_STORAGE), shares_media=True) as new,
     ):
         times: Times = defaultdict(lambda: defaultdict(list))
@@ -49,16 +49,16 @@ def run() -> list[dict[str, Any]]:
                 for site in (old, new):
                     _measure_file(times, site, f"{megabytes:g} MB", content)
         figures = [
-            {"what": what, LAST: median(sides[old]) * 1000, "shared": median(sides[new]) * 1000}
+            {"what": what, SIXTH: median(sides[old]) * 1000, "shared": median(sides[new]) * 1000}
             for what, sides in times.items()
         ]
         return figures + _describe_processes(new)
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["", LAST, "shared", f"ratio (at most {TARGET})"]]
+    lines = [["", SIXTH, "shared", f"ratio (at most {TARGET})"]]
     for row in figures:
-        old = row.get(LAST)
+        old = row.get(SIXTH)
         ratio = f"{row['shared'] / old:.2f}" if old else ""
         lines.append([row["what"], f"{old:.1f}" if old else "", f"{row['shared']:.1f}", ratio])
     return lines

@@ -1,4 +1,4 @@
-"""The last release and this one side by side, and upgrades from older releases with all nodes stopped."""
+"""An earlier release and this one side by side, and upgrades from older releases with all nodes stopped."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.fixtures import MakeCluster
 from tests.support.health import problems, wait_until_healthy
 from tests.support.machine import ROOT, wait_until
 from tests.support.node import Node
-from tests.support.variants import exhaustive, older_releases, uvicorn_is_exhaustive
+from tests.support.variants import accepted_releases, exhaustive, older_releases, uvicorn_is_exhaustive
 from tests.support.visitor import Outcome, Visitor
 
 # Prints the directory of the package that it has loaded.
@@ -125,6 +125,7 @@ def under_test(tmp_path: Path) -> Path:
     return directory
 
 
+@accepted_releases
 @uvicorn_is_exhaustive
 def test_nodes_upgrade_one_by_one_and_go_back(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, server: str
@@ -145,6 +146,7 @@ def test_nodes_upgrade_one_by_one_and_go_back(
     last.succeed("litefs_migrate", "--timeout=30")  # asks the old primary for evidence
 
 
+@accepted_releases
 def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
     """A new node sees that the server of an old one hangs, and hands its role to the other old one."""
     cluster = make_cluster(server="gunicorn", django={"INSTALLED_APPS": APPS})
@@ -161,6 +163,7 @@ def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, rel
         assert cluster.wait_primary() is old
 
 
+@accepted_releases
 def test_old_supervisor_runs_new_code(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path
 ) -> None:
@@ -210,6 +213,7 @@ def data_of(*names: str) -> dict[str, object]:
     return {"files": dict.fromkeys(names, True), "tasks": tasks, "results": []}
 
 
+@accepted_releases
 def test_backup_files_and_tasks(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""Earlier releases, each named after its commit. The last one runs beside this code, and the data of each opens."""
+"""Earlier releases, each named after its commit. The last two run beside this code, and the data of each opens."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ RELEASES = (
     "482b8005",  # the last one whose litefs_deploy stores no intent
     "001e453a",
     "d11d0409",  # the last one whose standby confirms from memory
+    "585e50f7",  # adds the standby's spool and the shared directories
 )
-FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES[:6]
 LAST = RELEASES[-1]
-NEWEST_REFUSED = RELEASES[-2]
+# The package decides these two: `hello.is_too_old`, `is_supervisor_too_old` and `OLDEST_MACHINE_FORMAT`.
+NEWEST_REFUSED = FIFTH
+OLDEST_ACCEPTED = SIXTH
 
-# The releases need these, and this version does not.
+# Some releases need these, and this version does not.
 FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"',)
 
 # The first release needs system calls that conda-forge's Python lacks.
@@ -38,6 +41,11 @@ os.copy_file_range = lambda source, target, count: os.sendfile(target, source, N
 def since(oldest: str) -> tuple[str, ...]:
     """Return this release and all later ones."""
     return RELEASES[RELEASES.index(oldest) :]
+
+
+def refused_since(oldest: str) -> tuple[str, ...]:
+    """Return this release and the later ones that are too old to run beside this code."""
+    return RELEASES[RELEASES.index(oldest) : RELEASES.index(OLDEST_ACCEPTED)]
 
 
 def unpack(release: str, directory: Path) -> Path:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.released import LAST, since
+from tests.released import LAST, OLDEST_ACCEPTED, since
 
 slow = partial(pytest.param, marks=pytest.mark.slow)
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
@@ -23,5 +23,9 @@ def releases_since(oldest: str) -> pytest.MarkDecorator:
 
 
 def older_releases(oldest: str) -> pytest.MarkDecorator:
-    """Run a test with each `release` from this one on that is too old to run beside this code. CI runs none."""
+    """Run a test with each `release` from this one on, except the last. CI runs none."""
     return pytest.mark.parametrize("release", [exhaustive(each) for each in since(oldest) if each != LAST])
+
+
+# For tests that run an earlier release beside this code.
+accepted_releases = releases_since(OLDEST_ACCEPTED)

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.released import LAST
+from tests.released import SIXTH
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import Project, request, visitors
@@ -101,7 +101,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
 
 def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
     project.append(URLS, UPLOAD_VIEW)
-    deploy_with(LAST, project, *ALL)
+    deploy_with(SIXTH, project, *ALL)  # the last one that keeps uploads in the database
     deleted_url = upload(machines, "deleted")
     project.deploy("manage", "shell", "--command=Entry.objects.get().picture.delete()")
     urls = {text: upload(machines, text) for text in ("first", "second")}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import FOURTH, LAST, THIRD, since, unpack
+from tests.released import FOURTH, LAST, OLDEST_ACCEPTED, THIRD, refused_since, since, unpack
 from tests.support.machine import wait_until
 from tests.support.variants import exhaustive
 from tests.system.deploy.machines import COMPUTER, Machines, image_with_packages
@@ -61,9 +61,16 @@ def deploy_without_list_of_files(project: Project, *numbers: int) -> None:
 
 
 @pytest.mark.parametrize("debian", [12])
-@pytest.mark.parametrize("numbers", [[1], exhaustive([1, 2, 3])], ids=["one", "three"])
-def test_upgrade_and_rollback(project: Project, machines: Machines, numbers: list[int]) -> None:
-    deploy_with(LAST, project, *numbers)
+@pytest.mark.parametrize(
+    ("release", "numbers"),
+    [
+        pytest.param(LAST, [1], id="one"),
+        exhaustive(LAST, [1, 2, 3], id="three"),
+        exhaustive(OLDEST_ACCEPTED, [1, 2, 3], id="three of the oldest"),
+    ],
+)
+def test_upgrade_and_rollback(project: Project, machines: Machines, release: str, numbers: list[int]) -> None:
+    deploy_with(release, project, *numbers)
     project.variables = {}
     with visitors(machines, *numbers) as visits:
         project.next_release()
@@ -81,7 +88,7 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, numbers: lis
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", since(THIRD)[:-1])
+@pytest.mark.parametrize("release", refused_since(THIRD))
 def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines, release: str) -> None:
     numbers = (1, 2, 3)
     deploy_with(release, project, *numbers)
@@ -169,9 +176,10 @@ def test_deploy_repairs_a_caddy_that_systemd_has_given_up(project: Project, mach
 
 
 @pytest.mark.exhaustive
-def test_two_versions_take_turns(project: Project, machines: Machines) -> None:
-    """This version finishes an interrupted rollback on machines of the last one."""
-    deploy_with(LAST, project, 1, 2, 3)
+@pytest.mark.parametrize("release", since(OLDEST_ACCEPTED))
+def test_two_versions_take_turns(project: Project, machines: Machines, release: str) -> None:
+    """This version finishes an interrupted rollback on machines of an earlier one."""
+    deploy_with(release, project, 1, 2, 3)
     old = project.variables
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")

@@ -1,4 +1,4 @@
-"""What running processes of the last release need from this one while it is installed, without LiteFS.
+"""What running processes of an earlier release need from this one while it is installed, without LiteFS.
 
 The formats of single files and messages are pinned beside their other tests (`test_format_has_not_changed`).
 tests/faults/test_releases.py has whole nodes.
@@ -29,8 +29,9 @@ from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.synchronous import spool
 from litefs_django._litefs.system import file_lock, readers_file
 from litefs_django._litefs.system.node_file import NodeFileWriter
-from tests.released import LAST, RELEASES, unpack
+from tests.released import RELEASES, unpack
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
+from tests.support.variants import accepted_releases
 
 
 class LeaseProcess(CleanedUp):
@@ -90,10 +91,11 @@ class LeaseProcess(CleanedUp):
 
 
 @pytest.mark.slow
-def test_lease_processes_of_two_releases(tmp_path: Path) -> None:
+@accepted_releases
+def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
     names = ("web1", "web2")
     relays = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(2), strict=True)}
-    released = unpack(LAST, tmp_path / "released")
+    released = unpack(release, tmp_path / "released")
     with LeaseProcess("web1", released, relays, tmp_path) as old, LeaseProcess("web2", ROOT, relays, tmp_path) as new:
 
         def wait_for_holder(name: str | None) -> None:
@@ -126,7 +128,8 @@ def test_each_archive_is_listed() -> None:
     assert {path.name.removesuffix(".tar.xz") for path in archives} == set(RELEASES)
 
 
-def test_a_release_deploys_the_packages_that_it_needs(tmp_path: Path) -> None:
+@accepted_releases
+def test_a_release_deploys_the_packages_that_it_needs(tmp_path: Path, release: str) -> None:
     """Otherwise, its nodes refuse to start in tests/system/deploy."""
     code = """
 import io, zipfile
@@ -139,7 +142,7 @@ for extra, names in extras._EXTRAS.items():
         assert f'{extras.REQUIREMENTS[name]}; extra == "{extra}"' in fields, name
 """
     command = [sys.executable, "-c", code]
-    ended = subprocess.run(command, cwd=unpack(LAST, tmp_path), capture_output=True, text=True, check=False)
+    ended = subprocess.run(command, cwd=unpack(release, tmp_path), capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
 
 
@@ -199,9 +202,10 @@ LATE_IMPORTS = (
 )
 
 
-def test_late_imports_of_the_application(tmp_path: Path) -> None:
-    """Until they are reloaded, workers of the last release load modules of this one beside their own."""
-    (tmp_path / "current").symlink_to(unpack(LAST, tmp_path / "released"))
+@accepted_releases
+def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
+    """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
+    (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
     (tmp_path / "next").symlink_to(ROOT)
     alone = {
         "NODES": {"node1": {"ADDRESS": "127.0.0.1"}},
