@@ -6,6 +6,7 @@ A generator of type Steps yields a Step. The middleware sends back its result, o
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -57,11 +58,19 @@ class Sleep:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitFor:
+    """Pause until `future` is done, but at most for `seconds`."""
+
+    future: Future[None]
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Forward:
     """Send a request to another node. The result is a PrimaryResponse; raises NotSent or ConnectionLost."""
 
     outgoing: OutgoingRequest
 
 
-Step = RunView | RunSync | ReadMount | RunInThread | ReadBody | Sleep | Forward
+Step = RunView | RunSync | ReadMount | RunInThread | ReadBody | Sleep | WaitFor | Forward
 Steps = Generator[Step, Any, T]

@@ -55,7 +55,7 @@ from litefs_django.forwarding.original_request import OriginalRequest, keep_orig
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.sending import Forwarder
 from litefs_django.forwarding.view_attempt import Attempt, run_view
-from litefs_django.forwarding.waiting import Wait
+from litefs_django.forwarding.waiting import Wait, find_limit
 from litefs_django.monitoring.endpoints import find_endpoint
 
 # The names of the views that this process has logged for writing in a GET request.
@@ -80,8 +80,8 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
     settings = conf.get_settings()
     original = keep_original(request)
     # While there is no primary, the writes that wait for one must leave threads for the reads.
-    max_waiting = settings.max_waiting_requests if holds_thread else None
-    wait = Wait(settings.forwarding_timeout, max_waiting)
+    max_waiting = find_limit(settings, holds_thread=holds_thread)
+    wait = Wait(settings.forwarding_timeout, max_waiting, is_call=function_calls.is_own(request))
     flow = _Flow(settings, original, wait)
     try:
         response = yield from _respond(flow)
@@ -175,6 +175,8 @@ class _Flow:
 
     def _run_on_primary(self) -> Steps[HttpResponseBase]:
         """Run the request on the primary, which may be this node. If there is none, wait for one."""
+        if not self.was_forwarded:
+            yield from self.forwarder.follow_waiting_requests()
         # Shared memory often shows that another node is the primary. That is quicker than asking LiteFS.
         primary = node.other_holder()
         if primary is None:

@@ -38,7 +38,7 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if original.length > settings.max_upload_size:
         raise _as_forged("its body is too large")
     # Until then, the sender may still be waiting, and would repeat a refused request.
-    patience = settings.forwarding_timeout if settings.is_forwarding_timeout_set else signing.QUEUE_TIME
+    patience = max(settings.forwarding_timeout, signing.QUEUE_TIME)
     recorded_until = hop.until + patience
     if time.time() > recorded_until:
         _warn_expired()

@@ -134,12 +134,26 @@ class Forwarder:
 
     def pause_or_abort(self) -> Steps[None]:
         """Sleep before the next attempt. Raise Abort after FORWARDING_TIMEOUT, or if too many requests wait."""
-        timeout = self.settings.forwarding_timeout
+        self._check_wait(self.wait.timeout)
+        with self.wait.parked():
+            # The request keeps its last turn during the pause, which limits the attempts of the whole process.
+            yield Sleep(self.wait.next_pause())
+            yield from self.wait.take_turn(self._check_wait, is_retry=True)
+
+    def follow_waiting_requests(self) -> Steps[None]:
+        """Let a new write wait behind those that have found no primary. Raise Abort."""
+        if self.wait.must_follow_others():
+            self.wait.start()
+            with self.wait.parked():
+                yield from self.wait.take_turn(self._check_wait, is_retry=False)
+
+    def _check_wait(self, timeout: float) -> None:
+        """Raise Abort if the request has waited for `timeout` seconds, or may not wait for another reason."""
         patience = self.settings.stop_timeout / 4
         # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
-        waited = timeout - self.wait.left
+        waited = self.wait.waited
         must_stop = waited > patience and NodeFile(self.settings.run_path).is_stopping()
-        if self.wait.left <= 0 or must_stop:
+        if waited >= timeout or must_stop:
             reasons = "".join(f"; {reason}" for reason in self.wait.unreachable.values())
             limit = patience if must_stop else timeout
             logger.warning("%s found no primary within %g s%s", describe(self.original.request), limit, reasons)
@@ -148,7 +162,6 @@ class Forwarder:
         if not may_wait:
             warn_rarely("%d requests are waiting for a primary, rejecting others", self.settings.max_waiting_requests)
             raise Abort(self.error_page)
-        yield Sleep(self.wait.next_pause())
 
     def _send(self, primary: Node, connect_timeout: float) -> Steps[HttpResponseBase | None]:
         """Return the response; None if the node cannot be reached, or has refused the request."""
@@ -226,15 +239,15 @@ class Forwarder:
             timeout=LONG_READ_TIMEOUT if self.original.is_long_read else self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
             # A slow view on the primary must not keep other requests from being sent.
-            on_connected=self.wait.end,
+            on_connected=self.wait.leave_queue,
             # The former primary may be cut off, or its threads may all wait for this node.
             should_give_up=OldPrimaryTimeout(lambda: node.has_successor(primary.name)),
             extension=self._extension(primary.url, identity),
         )
 
     def _extension(self, url: str, identity: Identity | None) -> Extension | None:
-        """Return what extends the default timeout for a slow view. A timeout that the project has set is exact."""
-        if self.settings.is_forwarding_timeout_set:
+        """Return what extends the timeout for a slow view."""
+        if self.settings.is_forwarding_timeout_exact:
             return None
         return Extension(url, identity, self.settings.forwarding_timeout, self._began)
 
@@ -255,7 +268,7 @@ class Forwarder:
                 signing.WINDOW,
             )
             raise Abort(error_pages.NOT_AVAILABLE)
-        elif not self._queue_time and not self.settings.is_forwarding_timeout_set:
+        elif not self._queue_time and not self.settings.is_forwarding_timeout_exact:
             # The signature has expired in the primary's queue. The next one must outlast that queue.
             self._queue_time = signing.QUEUE_TIME
             self.wait.exclude_time_since(began)

@@ -20,7 +20,9 @@ from litefs_django._litefs.peers.identity import Identity
 # Seconds for a whole request. At 90 s, a deployed Caddy gives up, and this node's worker counts the request as hanging.
 LONGEST_WAIT = 88.0
 
-_LAST_PART = 0.25  # of the timeout, in which the server must answer a health check
+# Seconds. They do not depend on the timeout: a higher one must get each extension that a lower one gets.
+_SILENCE = 15.0  # without a sign of life, after which the server gets health checks
+_PROBE_TIMEOUT = 5.0
 _PROXY_ERRORS = (502, 504)
 
 
@@ -58,7 +60,7 @@ os.register_at_fork(after_in_child=_get_probe.cache_clear)
 
 @dataclass(frozen=True, slots=True)
 class Extension:
-    """Restarts a `timeout` that is about to expire, if the server at `url` is alive. `began` is a time.monotonic()."""
+    """Restarts a `timeout` whenever the server at `url` proves to be alive. `began` is a time.monotonic()."""
 
     url: str
     identity: Identity | None
@@ -72,12 +74,13 @@ class Extension:
         now = time.monotonic()
         deadline = now + left
         limit = self.began + LONGEST_WAIT
-        last_part = self.timeout * _LAST_PART
-        if left > last_part or deadline >= limit:
+        restarted_at = deadline - self.timeout
+        silent_at = restarted_at + _SILENCE
+        if now < silent_at or deadline >= limit:
             return 0.0
         probe = _get_probe(self.url)
-        if probe.answered_at < deadline - last_part:
-            probe.start(self.identity, last_part)
+        if probe.answered_at < silent_at:
+            probe.start(self.identity, _PROBE_TIMEOUT)
             return 0.0
         new_deadline = min(probe.answered_at + self.timeout, limit)
         Extension.last_deadline = max(Extension.last_deadline, new_deadline)

@@ -5,6 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.forwarding import turns
+from litefs_django.forwarding.blocking_steps import Steps, WaitFor
 
 # Seconds between attempts to find a primary. Each pause is longer than the last by the factor PAUSE_GROWTH.
 FIRST_PAUSE = 0.02
@@ -17,34 +23,56 @@ GRACE = 1.0
 # Seconds that a former primary has to respond to forwarded requests once another node holds the lease.
 OLD_PRIMARY_TIMEOUT = 2.0
 
+# Seconds in all. A request that only waits for its turn may exceed its timeout, but a deployed Caddy gives up at 90 s.
+LONGEST_QUEUE = 80.0
+
+# This package's workers set this for each request. In that context, the request leaves its place to other requests.
+parking = ContextVar[Callable[[], AbstractContextManager[None]] | None]("parking", default=None)
+
 _lock = threading.Lock()
 _waiting: dict[Wait, float] = {}  # time.monotonic() when the wait began
+_paused: set[Wait] = set()  # those that have paused since one of them last left the queue
+
+
+def find_limit(settings: LiteFSSettings, *, holds_thread: bool) -> int | None:
+    """Return how many requests of this process may wait for longer than GRACE; None if they take no thread of reads."""
+    if not holds_thread:
+        return None
+    if parking.get() is not None and not settings.is_max_waiting_requests_set:
+        return None
+    return settings.max_waiting_requests
 
 
 class Wait:
     """The time that one request waits for a primary. Time in which a node processes the request does not count.
 
-    `timeout` is in seconds. `limit` is how many requests of this process may wait for longer than GRACE; None if
-    waiting requests hold no thread (ASGI).
+    `timeout` is in seconds. `limit` is the result of `find_limit`. `is_call` is True for the call of a function. That
+    takes no turns and is not parked, because its caller may be a view that has a turn, or a transaction.
     """
 
-    def __init__(self, timeout: float, limit: int | None) -> None:
+    def __init__(self, timeout: float, limit: int | None, *, is_call: bool = False) -> None:
         # Error messages of nodes that did not accept a connection, by name.
         self.unreachable: dict[str, str] = {}
-        self._timeout = timeout
+        self.timeout = timeout
         self._limit = limit
+        self._is_call = is_call
+        self._turn: turns.Turn | None = None
         self._deadline: float | None = None
         self._next_pause = FIRST_PAUSE
 
     def start(self) -> None:
         """Start the timeout, unless an earlier attempt has started it."""
         if self._deadline is None:
-            self._deadline = time.monotonic() + self._timeout
+            self._deadline = time.monotonic() + self.timeout
 
     @property
     def left(self) -> float:
         """Return how many seconds the request may still wait."""
-        return self._timeout if self._deadline is None else self._deadline - time.monotonic()
+        return self.timeout if self._deadline is None else self._deadline - time.monotonic()
+
+    @property
+    def waited(self) -> float:
+        return self.timeout - self.left
 
     def exclude_time_since(self, began: float) -> None:
         """Exclude the time since `began` (time.monotonic()), in which a node processed the request."""
@@ -53,18 +81,22 @@ class Wait:
 
     def next_pause(self) -> float:
         """Return the seconds to sleep before the next attempt."""
+        with _lock:
+            if self in _waiting:
+                _paused.add(self)
         pause = self._next_pause
         self._next_pause = min(pause * PAUSE_GROWTH, MAX_PAUSE)
         return max(0.0, min(pause, self.left))
 
     def join_queue(self) -> bool:
-        """Count this request as waiting until end(). Return False if `limit` others have waited longer than GRACE."""
-        if self._limit is None:
+        """Count this request as waiting until it leaves. Return False if `limit` others wait longer than GRACE."""
+        if self._is_call:
             return True
         now = time.monotonic()
-        waited = self._timeout - self.left
         with _lock:
-            began = _waiting.setdefault(self, now - waited)
+            began = _waiting.setdefault(self, now - self.waited)
+            if self._limit is None:
+                return True
             # Only requests before this one count, so that the oldest ones keep waiting.
             latest = min(began, now - GRACE)
             ahead = [since for since in _waiting.values() if since < latest]
@@ -72,13 +104,53 @@ class Wait:
 
     def should_skip(self, node: str) -> bool:
         """Return True if the node is unreachable for a waiting request, and this request does not wait yet."""
+        if self._is_call:
+            return False
         with _lock:
-            return self not in _waiting and any(node in other.unreachable for other in _waiting)
+            return self not in _waiting and any(node in other.unreachable for other in _paused)
+
+    def must_follow_others(self) -> bool:
+        """Return True if a new write needs a turn, too. A worker's own queue fills while a dead primary is silent."""
+        return self._limit is None and not self._is_call and turns.has_queued_retries()
+
+    def parked(self) -> AbstractContextManager[None]:
+        """Return a context in which the worker does not count the request as running."""
+        park = parking.get()
+        return nullcontext() if park is None or self._is_call else park()
+
+    def take_turn(self, check: Callable[[float], None], *, is_retry: bool) -> Steps[None]:
+        """Go to the end of the queue, and return when this request may make an attempt.
+
+        Meanwhile, call `check` with the longest permitted wait in seconds. It raises an exception to give up.
+        """
+        if self._is_call:
+            return
+        self._end_turn()
+        turn = turns.Turn(time.monotonic() + self.left, is_retry=is_retry)
+        self._turn = turn
+        # A request beyond the limit must free its thread soon.
+        interval = GRACE if self._limit is None else MAX_PAUSE
+        while not turn.begun.done():
+            check(max(self.timeout, LONGEST_QUEUE))
+            yield WaitFor(turn.begun, interval)
+            turns.advance()
+
+    def leave_queue(self) -> None:
+        """Stop counting this request as waiting, because a node processes it. It keeps its turn."""
+        with _lock:
+            if _waiting.pop(self, None) is not None:
+                # The node may be reachable again, long before all others have had their turns.
+                _paused.clear()
 
     def end(self) -> None:
-        """Stop counting this request as waiting: a node processes it, or it has its response."""
-        with _lock:
-            _waiting.pop(self, None)
+        """Note that the request has its response."""
+        self.leave_queue()
+        self._end_turn()
+
+    def _end_turn(self) -> None:
+        if self._turn is not None:
+            self._turn.end()
+            self._turn = None
 
 
 class OldPrimaryTimeout:

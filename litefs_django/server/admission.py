@@ -8,6 +8,7 @@ A `Ticket` stands for one request. The worker moves it through these states with
     open()      open       The worker receives the body.
     enqueue()   waiting    The gate then either starts the request, or refuses it.
                 running    The site's code runs. The worker calls respond() when the response begins.
+    parked()    parked     The request waits for a primary, and counts against no limit. It then runs again.
     leave()     sending    The request only waits for the visitor, or for events. A request may skip this state.
     close()     closed     This may follow any state.
 
@@ -30,7 +31,8 @@ import os
 import threading
 import time
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 
 from litefs_django._litefs.system.threads import Loop
@@ -92,6 +94,7 @@ class Gate:
         self._waiting_count = 0
         self._admitted: set[Ticket] = set()  # running or sending
         self._running: set[Ticket] = set()
+        self._parked: set[Ticket] = set()
         self._capacity = Capacity(threads)
         # Quick pages cost less CPU time one after another, so the pace may delay a start for up to TURN seconds.
         self._pace = Pace()
@@ -180,6 +183,27 @@ class Gate:
         if self.threads > 1:
             self.leave(ticket)
 
+    @contextmanager
+    def parked(self, ticket: Ticket) -> Iterator[None]:
+        """Let other requests start, and hide this one from the watchdog. That needs thread safety.
+
+        Afterwards, it runs even if there is no room. forwarding/turns.py lets only a few requests go on at once.
+        """
+        with self._lock:
+            had_place = ticket.has_place
+            if self.threads > 1 and ticket in self._running:
+                self._stop_running(ticket)
+                self._admitted.remove(ticket)
+                self._parked.add(ticket)
+        try:
+            self._advance()
+            yield
+        finally:
+            with self._lock:
+                if ticket in self._parked:
+                    self._parked.remove(ticket)
+                    self._start_running(ticket, needs_place=had_place)
+
     def leave(self, ticket: Ticket) -> None:
         """Stop counting the request as running, so that another one can start. Further calls do nothing."""
         with self._lock:
@@ -198,6 +222,7 @@ class Gate:
             queue.open -= 1
             self._open_count -= 1
             self._admitted.discard(ticket)
+            self._parked.discard(ticket)
             if ticket in queue.waiting:
                 self._dequeue(ticket)
             if ticket not in self._running:
@@ -331,12 +356,16 @@ class Gate:
         self._turns.move_to_end(queue)
         queue.end_turn(ticket.path, newest_first=_is_long(queue))
         self._dequeue(ticket)
-        ticket.began = time.monotonic()
+        self._start_running(ticket, needs_place=not ticket.view.is_async)
         self._pace.note_start(ticket)
+
+    def _start_running(self, ticket: Ticket, *, needs_place: bool) -> None:
+        queue = self._queues[ticket.view]
+        ticket.began = time.monotonic()
         self._admitted.add(ticket)
         self._running.add(ticket)
         self._capacity.activate(ticket, queue)
-        if not ticket.view.is_async:
+        if needs_place:
             self._capacity.take_place(ticket, queue)
 
     def _stop_running(self, ticket: Ticket) -> None:

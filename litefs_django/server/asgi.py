@@ -21,6 +21,7 @@ from uvicorn_worker import UvicornWorker
 
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
+from litefs_django.forwarding.waiting import parking
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, LINGER, UPLOAD_TIMEOUT, Guard, is_event_stream, record_wait
 from litefs_django.server.request_head import WAITED, Head
@@ -136,6 +137,7 @@ class Application:
 
     async def _run(self, ticket: Ticket, scope: Message, response: _Response) -> None:
         _ticket.set(ticket)
+        parking.set(partial(self._guard.gate.parked, ticket))
         with closing(response):
             try:
                 await self._site(scope, response.receive, response.send)

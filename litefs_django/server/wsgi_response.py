@@ -6,12 +6,14 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, wait
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 from wsgiref.util import FileWrapper
 
 from django.db import connections
 
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.forwarding.waiting import parking
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import is_event_stream
 from litefs_django.server.spool import BLOCK, Backlog
@@ -67,7 +69,11 @@ class Response:
 
     def _call(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
         self._ticket.run_in_this_thread()
-        self._result = site(environ, self._start)
+        token = parking.set(partial(self._gate.parked, self._ticket))
+        try:
+            self._result = site(environ, self._start)
+        finally:
+            parking.reset(token)
         self._gate.respond(self._ticket)
 
     def _start(self, status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Callable[[bytes], None]:

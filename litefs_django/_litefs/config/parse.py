@@ -54,7 +54,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         consul=consul,
         metrics=metrics,
         alerts=alerts,
-        is_forwarding_timeout_set=isinstance(raw, Mapping) and raw.get("FORWARDING_TIMEOUT") is not None,
+        is_max_waiting_requests_set=isinstance(raw, Mapping) and raw.get("MAX_WAITING_REQUESTS") is not None,
         **found,
     )
     if settings.has_fixed_primary and cluster["primary"] is None and len(nodes) == 1:

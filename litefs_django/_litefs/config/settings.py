@@ -24,6 +24,7 @@ SynchronousMode = Literal[True, False, "strict"]
 ForwardingMode = Literal["forward", "redirect", "replay"]
 
 REQUIRED: Any = MISSING
+DEFAULT_FORWARDING_TIMEOUT = 20.0  # seconds
 DEFAULT_PRIORITY = 1
 SECRET_EXAMPLE = "the output of: python -c 'import secrets; print(secrets.token_urlsafe(32))', the same on all nodes"
 
@@ -264,13 +265,20 @@ class LiteFSSettings:
     forwarding: ForwardingMode = setting(
         validators.one_of(*get_args(ForwardingMode)), "forward", "'forward', 'redirect' or 'replay'"
     )
-    forwarding_timeout: float = setting(seconds(least=0.001), 20.0, "seconds, like 20, or timedelta(seconds=20)")
-    # Not in the repr, for the same reason as Node.priority.
-    is_forwarding_timeout_set: bool = field(default=False, repr=False, compare=False)
+    forwarding_timeout: float = setting(
+        seconds(least=0.001), DEFAULT_FORWARDING_TIMEOUT, "seconds, like 20, or timedelta(seconds=20)"
+    )
     max_waiting_requests: int = setting(validators.count, 4, "a number below that of the server's threads, like 4")
+    # Not in the repr, for the same reason as Node.priority.
+    is_max_waiting_requests_set: bool = field(default=False, repr=False, compare=False)
     max_upload_size: int = setting(validators.count, 1 << 30, "a number of bytes, like 1073741824")
     writes: tuple[str, ...] = setting(validators.path_patterns, (), "a list of paths, like ['/login/callback/*']")
     read_your_writes_timeout: float = setting(seconds(), 1.0, "seconds, like 1, or timedelta(seconds=1)")
+
+    @property
+    def is_forwarding_timeout_exact(self) -> bool:
+        """True if the project wants quicker errors than by default, so a slow primary gets no more time."""
+        return self.forwarding_timeout < DEFAULT_FORWARDING_TIMEOUT
 
     @property
     def all_databases(self) -> tuple[DatabaseConfig, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -21,6 +22,18 @@ admission._PERIOD = 0.1
 from litefs_django.server import watchdog
 watchdog.HUNG, watchdog._INTERVAL = 3.0, 0.1
 graceful_timeout = 1
+"""
+# Prints a line whenever a write is parked for the first time.
+REPORTS_PARKING = """
+import os
+from litefs_django.server.admission import Gate
+parked, seen = Gate.parked, set()
+def report(gate, ticket):
+    if ticket not in seen:
+        seen.add(ticket)
+        os.write(1, b"a write is parked\\n")
+    return parked(gate, ticket)
+Gate.parked = report
 """
 
 
@@ -51,3 +64,20 @@ def test_a_view_that_hangs_in_a_transaction_is_ended(site: Cluster) -> None:
         send(connection, "POST", "/delayed/transaction/?name=hangs&until=/missing", None, ())
         site.primary.wait_for_line("Replacing the worker, because a request that hangs blocks all writes")
         site.wait_for(lambda: add_author(site.replica, "later").status == 200, "a write is saved")
+
+
+@pytest.mark.parametrize("worker", ["wsgi", pytest.param("asgi", marks=pytest.mark.slow)])
+def test_more_writes_wait_than_the_worker_has_places(
+    cluster: Cluster, serve: Serve, tmp_path: Path, worker: str
+) -> None:
+    replica = cluster.replica
+    names = [f"name{number:02}" for number in range(40)]
+    (tmp_path / "config.py").write_text(REPORTS_PARKING)
+    serve(worker, replica, options=["--threads=2", f"--config={tmp_path}/config.py"], FORWARDING_TIMEOUT=60)
+    with ThreadPoolExecutor(len(names)) as threads:
+        replies = [threads.submit(add_author, replica, name) for name in names]
+        replica.wait_for(lambda: len(replica.found("a write is parked")) == len(names), "all writes wait")
+        assert authors(replica) == []
+        serve(worker, cluster.primary)
+    assert {ran_on(reply.result()) for reply in replies} == {cluster.primary.name}
+    assert authors(cluster.primary) == names

@@ -126,14 +126,18 @@ def test_refusal_of_expired_signature(
         assert isinstance(result, Sleep)
 
 
-@pytest.mark.parametrize("is_set", [False, True])
-def test_only_the_default_timeout_is_extended(settings: Any, is_set: bool) -> None:
-    if is_set:
-        settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 20}
-    assert (forward(begin()).outgoing.extension is None) == is_set
+@pytest.mark.parametrize(("timeout", "is_extended"), [(19, False), (None, True), (20, True), (60, True)])
+def test_only_a_timeout_below_the_default_is_exact(settings: Any, timeout: int | None, is_extended: bool) -> None:
+    if timeout is not None:
+        settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": timeout}
+    assert (forward(begin()).outgoing.extension is not None) == is_extended
 
 
-def test_second_signature_outlasts_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("litefs", [{}, {"FORWARDING_TIMEOUT": 25}])
+def test_second_signature_outlasts_the_queue(
+    monkeypatch: pytest.MonkeyPatch, settings: Any, litefs: dict[str, int]
+) -> None:
+    settings.LITEFS = {**settings.LITEFS, **litefs}
     steps = begin()
     first = forward(steps)
     monotonic = time.monotonic

@@ -49,10 +49,13 @@ def test_new_requests_skip_unreachable_node(waits: list[Wait]) -> None:
     first, second, _ = waits
     first.unreachable["web2"] = "Connection refused"
     assert first.join_queue()
+    first.next_pause()
     assert second.should_skip("web2")
     assert not second.should_skip("web3")
     assert second.join_queue()
     assert not second.should_skip("web2")
+    second.leave_queue()
+    assert not second.should_skip("web2"), "a waiting request has connected"
 
 
 def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch) -> None:

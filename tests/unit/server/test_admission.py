@@ -231,3 +231,29 @@ def test_an_overload_gets_many_threads_only_if_its_page_waits(
     site.now += BURST
     site.finish(40)
     assert len(site.running) == expected
+
+
+def test_a_parked_request_leaves_its_place_and_returns(site: Site) -> None:
+    site.visit("a", 5)
+    first = site.running[0]
+    with site.gate.parked(first):
+        assert len(site.running) == 5
+        assert first not in site.gate.admitted(), "the watchdog would count it as hanging"
+        site.wait(100)
+    assert first in site.gate.admitted()
+    assert (first.has_place, first.began) == (True, site.now)
+
+
+def test_a_request_that_ends_while_it_is_parked_stays_closed(site: Site) -> None:
+    site.visit("a")
+    with site.gate.parked(site.running[0]):
+        site.finish()
+    assert site.gate.admitted() == []
+
+
+def test_nothing_starts_beside_a_parked_request_with_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(monkeypatch, places=1)
+    site.visit("a")
+    with site.gate.parked(site.running[0]):
+        site.visit("b")
+        assert len(site.running) == 1
