@@ -51,11 +51,13 @@ HEAVY_FAULTS = (
 # These compare with gunicorn's own workers, which drop connections beside five other test processes.
 ORACLE = "tests/unit/server/test_oracle.py"
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
-LONG_COMPUTATIONS = f"{ORACLE}::test_long_computations"
-LIKE_A_DISK = ("tests/cluster/directories/test_like_a_disk.py", "tests/unit/files/test_like_a_disk.py")
+BURSTS = (f"{ORACLE}::test_long_computations", f"{ORACLE}::test_same_responses")
+DIRECTORIES_LIKE_A_DISK = "tests/cluster/directories/test_like_a_disk.py"
+FILES_LIKE_A_DISK = "tests/unit/files/test_like_a_disk.py"
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 FIRST_YEAR = "test_first_year.py::test_first_year"
+REPLACEMENTS = "test_three_machines.py::test_replacing_the_primary"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
 
@@ -78,15 +80,8 @@ ALSO_ON_OLDEST = [
 ]
 
 PARTS: dict[str, list[Tests | Program]] = {
-    "nodes, other programs and the package": [
-        Tests(
-            "tests",
-            ["tests/unit", "tests/mount", "tests/cluster", "tests/system/programs"],
-            without=(LONG_COMPUTATIONS, *LIKE_A_DISK),
-            workers=3,
-        ),
-        Tests("third_party", ["tests/system/third_party"], without=(GALLERY, POPULAR)),
-        Tests("package", ["tests/system/package"]),
+    "nodes": [
+        Tests("tests", ["tests/cluster"], without=(DIRECTORIES_LIKE_A_DISK,), workers=3),
     ],
     "faults": [
         Tests("tests", ["tests/faults"], without=HEAVY_FAULTS, workers=2),
@@ -98,10 +93,8 @@ PARTS: dict[str, list[Tests | Program]] = {
     "Django's own test suite": [
         Program("django-suite", []),
     ],
-    "machines: releases and operations": [
-        on_machines(
-            "test_three_machines.py", "test_operations.py", "test_untried.py", "test_refusals.py", "test_leaving.py"
-        ),
+    "machines: releases and leaving": [
+        on_machines("test_three_machines.py", "test_untried.py", "test_leaving.py", without=(REPLACEMENTS,)),
     ],
     "machines: interruptions and a large database": [
         on_machines("test_interruptions.py", "test_large.py"),
@@ -116,7 +109,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines(FIRST_YEAR),
     ],
     "machines: other setups": [
-        on_machines("test_other_clusters.py", "test_balancer.py", "test_dns.py"),
+        on_machines("test_other_clusters.py", "test_balancer.py"),
     ],
     "machines: containers and Wagtail": [
         on_machines("test_containers.py", "test_wagtail.py"),
@@ -125,7 +118,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_files.py"),
     ],
     "bursts and crowds": [
-        Tests("tests", [LONG_COMPUTATIONS]),
+        Tests("tests", list(BURSTS)),
         Tests("third_party", [GALLERY]),
         on_machines("test_crowd.py"),
     ],
@@ -141,10 +134,24 @@ PARTS: dict[str, list[Tests | Program]] = {
         Program("oldest", ["-n", "0", ORACLE]),
     ],
     "generated calls on files": [
-        Tests("tests", list(LIKE_A_DISK), workers=2),
+        Tests("tests", [DIRECTORIES_LIKE_A_DISK, FILES_LIKE_A_DISK], workers=2),
     ],
     "machines: a recovery and other systems": [
         on_machines("test_first_year.py", without=(FIRST_YEAR,)),
+    ],
+    "unit tests and LiteFS alone": [
+        Tests("tests", ["tests/unit", "tests/mount"], without=(*BURSTS, FILES_LIKE_A_DISK), workers=3),
+    ],
+    "other programs and the package": [
+        Tests("tests", ["tests/system/programs"], workers=3),
+        Tests("third_party", ["tests/system/third_party"], without=(GALLERY, POPULAR)),
+        Tests("package", ["tests/system/package"]),
+    ],
+    "machines: operations, refusals and replacements": [
+        on_machines("test_operations.py", "test_refusals.py", REPLACEMENTS),
+    ],
+    "machines: DNS records": [
+        on_machines("test_dns.py"),
     ],
 }
 

@@ -17,7 +17,7 @@ from tests.support.plain import make_file, names_everywhere, tables, write
 from tests.support.project.prepare import prepared_database
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_check_of_a_healthy_cluster(start_cluster: MakeCluster) -> None:
     nodes = start_cluster(2, election="static").nodes
     for node in nodes:
@@ -37,7 +37,7 @@ def test_check_of_a_healthy_cluster(start_cluster: MakeCluster) -> None:
         assert level(found, "migrations") == "ok"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_check_of_a_litefs_that_cannot_be_started_again(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (node,) = make_cluster(1, election="static").nodes
     mine = tmp_path / "litefs"
@@ -95,7 +95,7 @@ call_command("litefs_import", "default", {file!r}, interactive=False)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_primary_changes_during_an_import(cluster: Cluster, tmp_path: Path) -> None:
     """No commit is in progress, so that nothing is lost."""
     first, second, file = cluster.primary, cluster.replica, tmp_path / "file"

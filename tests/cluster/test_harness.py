@@ -30,7 +30,7 @@ def test_a_shared_cluster_is_reset(cluster: Cluster, shared_cluster: MakeCluster
     assert [node.tags() for node in cluster.nodes] == [[], [], []]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_shared_cluster_without_all_votes_is_replaced(cluster: Cluster, shared_cluster: MakeCluster) -> None:
     cluster.replica.stop()
     assert shared_cluster(LEASE_TTL=LONG_LEASE) is not cluster

@@ -63,6 +63,7 @@ def test_what_litefs_asks_is_answered_as_consul_does(cluster: Cluster) -> None:
     assert cluster.primary is primary
 
 
+@pytest.mark.exhaustive
 def test_the_lease_process_runs_before_others(cluster: Cluster) -> None:
     refusal = subprocess.run(["nice", "-n", "-10", "true"], capture_output=True, text=True, check=True).stderr
     require(refusal.strip())
@@ -72,6 +73,7 @@ def test_the_lease_process_runs_before_others(cluster: Cluster) -> None:
         assert int(group.read_text().split()[-1]) == niceness
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_the_lease_is_returned_when_litefs_ends(cluster: Cluster, number: int) -> None:
     primary = cluster.primary

@@ -166,6 +166,7 @@ WITH_FILES = {
 }
 
 
+@pytest.mark.exhaustive
 def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> None:
     require(libfuse_problem())
     with ExitStack() as stack:
@@ -197,12 +198,14 @@ def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> Non
     assert codes == {"E112", "E119", "W006", "W014", "W107"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["manage.py", "shop"])
 def test_a_shared_directory_with_code(local: Local, name: str) -> None:
     local.checkout.add({"shop/settings.py": f'LITEFS_DEPLOY = {{"SHARED_DIRECTORIES": ["{name}"]}}'})
     assert f"'{name}' is not valid. Name a directory of the project" in local.run()
 
 
+@pytest.mark.exhaustive
 def test_the_recipe_for_an_own_engine(local: Local) -> None:
     backend = """
         import os, sys
@@ -232,6 +235,7 @@ def test_a_killed_launcher(local: Local) -> None:
     assert list(local.temporary.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 def test_without_fuse(local: Local) -> None:
     command = ["setpriv", "--bounding-set=-sys_admin", sys.executable, "manage.py", "litefs_local"]
     environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

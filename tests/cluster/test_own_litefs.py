@@ -142,6 +142,7 @@ def test_a_database_with_a_rollback_journal(make_cluster: MakeCluster) -> None:
     traffic.check(cluster)
 
 
+@pytest.mark.exhaustive
 def test_replay_the_proxy_and_missing_settings(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(2, election="static", server="gunicorn")
     primary, replica = use_own_litefs(cluster, {"FORWARDING": "replay", "METRICS": {}})

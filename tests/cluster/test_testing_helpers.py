@@ -77,6 +77,7 @@ def test_real_nodes(make_cluster: MakeCluster, tmp_path: Path) -> None:
         assert line.endswith(simulated_arguments(getattr(signals, name)))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["atomic", pytest.param("autocommit", marks=pytest.mark.exhaustive)])
 def test_a_real_unknown_commit(start_cluster: MakeCluster, kind: str) -> None:
     cluster = start_cluster(2, SYNCHRONOUS_MODE="strict")

@@ -61,6 +61,7 @@ def test_promote_through_each_node(pair: Cluster, admin: Visitor) -> None:
     assert count_recent_actions() == min(before + 4, 10), "the admin shows up to 10"
 
 
+@pytest.mark.exhaustive
 def test_node_that_lags(pair: Cluster, admin: Visitor) -> None:
     primary, replica = pair.primary, pair.replica
     with closing(sqlite3.connect(f"file:{replica.database()}?mode=ro", uri=True)) as connection:
@@ -81,6 +82,7 @@ def test_node_that_does_not_answer(pair: Cluster, admin: Visitor) -> None:
     assert f"{primary.name} is still the primary." in text
 
 
+@pytest.mark.exhaustive
 def test_without_primary(pair: Cluster, admin: Visitor) -> None:
     """One of two nodes has no majority."""
     remaining, stopped = pair.primary, pair.replica

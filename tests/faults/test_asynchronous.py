@@ -19,6 +19,7 @@ from tests.support.visitor import Visitor, now
 LOCKING = 0.1
 
 
+@pytest.mark.exhaustive
 def test_no_commits_without_a_lease_process(asynchronous_hosts: Cluster) -> None:
     """They could not be replicated. The test kills each new lease process, so another node takes over."""
     cluster, primary = asynchronous_hosts, asynchronous_hosts.primary

@@ -90,6 +90,7 @@ def test_the_disk_of_the_primary_hangs_in_a_commit(cluster: Cluster, start_pytho
     assert_recovers(cluster, "before", "after")
 
 
+@pytest.mark.exhaustive
 def test_the_disk_of_the_standby_hangs_while_nothing_is_written(cluster: Cluster) -> None:
     primary, standby = cluster.primary, cluster.standby
     with frozen(standby.data):
@@ -99,6 +100,7 @@ def test_the_disk_of_the_standby_hangs_while_nothing_is_written(cluster: Cluster
     assert primary.is_primary()
 
 
+@pytest.mark.exhaustive
 def test_commits_fail_for_an_unknown_reason(cluster: Cluster, start_python: StartPython) -> None:
     old = cluster.primary
     limit_files_of_litefs(old)
@@ -126,6 +128,7 @@ def test_litefs_ignores_commits(cluster: Cluster) -> None:
     create_tags(old, "again")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("code", "message", "saved"),
     [
@@ -142,6 +145,7 @@ def test_a_commit_hangs(cluster: Cluster, start_python: StartPython, code: str, 
     assert_recovers(cluster, *saved, "after")
 
 
+@pytest.mark.exhaustive
 def test_a_primary_that_no_node_can_replace_keeps_serving_reads(single: Cluster) -> None:
     node = single.primary
     create_tags(node, "before")
@@ -155,6 +159,7 @@ def test_a_primary_that_no_node_can_replace_keeps_serving_reads(single: Cluster)
     assert node.litefs_process() == litefs
 
 
+@pytest.mark.exhaustive
 def test_a_fixed_primary_restarts_litefs_if_commits_fail(single: Cluster, start_python: StartPython) -> None:
     with single.primary.remounting():
         limit_files_of_litefs(single.primary)
@@ -171,6 +176,7 @@ def test_a_process_is_stopped_with_only_the_commit_lock(single: Cluster, start_p
     assert_recovers(single, "stopped", "after")
 
 
+@pytest.mark.exhaustive
 def test_an_open_transaction_is_reported_and_not_ended(single: Cluster, start_python: StartPython) -> None:
     node = single.primary
     process = start_python(node, _OPEN_TRANSACTION)

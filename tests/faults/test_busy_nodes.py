@@ -95,6 +95,7 @@ def test_a_switchover(hosts: Cluster) -> None:
     check_duration(longest_pause(traffic.writes()), below=1.5 + ALLOWANCE)
 
 
+@pytest.mark.exhaustive
 def test_a_transaction_waits_when_the_stream_ends(hosts: Cluster) -> None:
     """LiteFS notices the new primary only after it has applied the transaction. No write waits for this replica."""
     primary, standby = hosts.primary, hosts.standby
@@ -108,6 +109,7 @@ def test_a_transaction_waits_when_the_stream_ends(hosts: Cluster) -> None:
         hosts.wait_for(lambda: replica.position() == standby.position(), "the replica has caught up", CATCH_UP)
 
 
+@pytest.mark.exhaustive
 def test_long_reads_are_no_reason_to_write_alone(hosts: Cluster) -> None:
     """The primary can send only 4 MB ahead of the LiteFS of its only replica."""
     primary, standby = hosts.primary, hosts.standby
@@ -120,6 +122,7 @@ def test_long_reads_are_no_reason_to_write_alone(hosts: Cluster) -> None:
     traffic.check(hosts)
 
 
+@pytest.mark.exhaustive
 def test_a_read_that_cannot_be_canceled(hosts: Cluster) -> None:
     """The standby says why it cannot take over, and restarts LiteFS. Its spool has what LiteFS has not applied."""
     primary, standby = hosts.primary, hosts.standby
@@ -147,6 +150,7 @@ def test_pages_do_not_wait_for_a_long_read(hosts: Cluster) -> None:
     check_duration(slowest(readers, since=0), below=1)
 
 
+@pytest.mark.exhaustive
 def test_no_stream_outlasts_an_outage(hosts: Cluster) -> None:
     """LiteFS hands its role to any stream of the target."""
     primary, replica = hosts.primary, hosts.others(hosts.primary, hosts.standby)[0]
@@ -165,6 +169,7 @@ def test_no_stream_outlasts_an_outage(hosts: Cluster) -> None:
     assert count_streams() == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [{}, {"election": "static"}, exhaustive({"election": "consul"})], ids=str)
 def test_reads_without_a_primary(start_cluster: MakeCluster, options: dict[str, Any]) -> None:
     """LiteFS needs its lock after each attempt to connect. Readers make room only if the attempt can succeed."""
@@ -191,6 +196,7 @@ def test_reads_without_a_primary(start_cluster: MakeCluster, options: dict[str, 
         cluster.wait_equal()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("read", [exhaustive(crowd_on), open_transaction])
 def test_a_transaction_waits_when_consul_loses_the_primary(start_cluster: MakeCluster, read: Any) -> None:
     cluster = start_cluster(2, server="gunicorn", election="consul", MAX_REPLICATION_WAIT=600)

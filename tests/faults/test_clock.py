@@ -45,6 +45,7 @@ def test_other_clocks_jump_forward(start_cluster: MakeCluster) -> None:
         assert {write.status for write in traffic.visits if write.asked != node.name} == {200}
 
 
+@pytest.mark.exhaustive
 def test_primary_keeps_its_grant(start_cluster: MakeCluster) -> None:
     """All clocks of a replica and of a witness move at once. Each is the Raft leader in some runs."""
     cluster = start_cluster(witnesses=1, clocks=True)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from functools import partial
 
+import pytest
+
 from tests.faults.rounds import LEASE_TTL, THREADS
 from tests.support.cluster import Cluster
 from tests.support.node import Node
@@ -45,6 +47,7 @@ def test_reads_go_on_and_writes_resume(hosts: Cluster) -> None:
     check_duration(max(saved) - healed, below=5)
 
 
+@pytest.mark.exhaustive
 def test_the_others_write_without_a_primary_that_was_cut_off(hosts: Cluster) -> None:
     """Each of their threads has a connection to it, and waits for its answer."""
     primary, replicas = hosts.primary, hosts.replicas

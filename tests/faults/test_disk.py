@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import fill_disk, small_disk
@@ -15,6 +17,7 @@ def raft_file(node: Node) -> Path:
     return node.data / "raft" / "raft.json"
 
 
+@pytest.mark.exhaustive
 def test_full_disk_of_the_raft_file(make_cluster: MakeCluster) -> None:
     """The node takes part in new terms, also after a restart of its lease process."""
     cluster = make_cluster(server="gunicorn")

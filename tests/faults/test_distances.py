@@ -81,6 +81,7 @@ def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster, server: str) ->
     traffic.check(cluster)
 
 
+@pytest.mark.exhaustive
 def test_priorities(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(server="gunicorn")
     reader, usual, preferred = cluster.nodes

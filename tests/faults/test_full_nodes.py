@@ -29,6 +29,7 @@ def cluster(shared_cluster: MakeCluster) -> Cluster:
     return shared_cluster(disks=small_disk)
 
 
+@pytest.mark.exhaustive
 def test_switches_over_to_a_node_with_free_space(cluster: Cluster) -> None:
     old, (full, free) = cluster.primary, cluster.replicas
     filler = fill_disk(full.data, ALMOST_FULL)
@@ -79,6 +80,7 @@ def assert_takes_over(free: Node, full: Node) -> None:
     assert not full.found("Cannot write")
 
 
+@pytest.mark.exhaustive
 def test_full_standby_is_replaced_and_votes(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(disks=disk_with_few_inodes)
     primary, full = cluster.primary, cluster.standby
@@ -92,6 +94,7 @@ def test_full_standby_is_replaced_and_votes(start_cluster: MakeCluster) -> None:
     assert_takes_over(free, full)
 
 
+@pytest.mark.exhaustive
 def test_full_standby_passes_the_role_on(cluster: Cluster) -> None:
     """The primary fails before it has replaced its standby, so no other node may take over."""
     primary, full = cluster.primary, cluster.standby
@@ -112,6 +115,7 @@ def test_full_witness_votes(start_cluster: MakeCluster) -> None:
     assert_takes_over(free, full)
 
 
+@pytest.mark.exhaustive
 def test_node_with_space_wins(start_cluster: MakeCluster) -> None:
     """Both replicas are in sync, and have the same data."""
     cluster = start_cluster(disks=disk_with_few_inodes, SYNCHRONOUS_MODE=False)

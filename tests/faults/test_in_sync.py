@@ -120,6 +120,7 @@ def test_the_last_primary_stops_before_an_old_replica_starts(start_cluster: Make
     assert "is the primary" in replica.run_command(*promote).stdout
 
 
+@pytest.mark.exhaustive
 def test_the_primary_fails_while_a_new_machine_copies_its_database(start_cluster: MakeCluster) -> None:
     """The new machine must not become the primary without all data: the old primary would delete its own."""
     cluster = start_cluster(witnesses=1)
@@ -142,6 +143,7 @@ def test_the_primary_fails_while_a_new_machine_copies_its_database(start_cluster
     cluster.wait_equal()
 
 
+@pytest.mark.exhaustive
 def test_a_damaged_primary_is_not_replaced_by_an_older_copy(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(witnesses=1, tables=False)
     primary, replica = start_with_tables(cluster), cluster.replica

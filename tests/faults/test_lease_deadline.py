@@ -24,6 +24,7 @@ def now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+@pytest.mark.exhaustive
 def test_each_primary_renews_the_same_session(expiring: Cluster) -> None:
     before = expiring.primary.lease_status()
     for grant, node in enumerate((expiring.replica, expiring.primary), before["state"]["grants"] + 1):
@@ -46,6 +47,7 @@ def test_no_node_takes_over_before_the_deadline(expiring: Cluster) -> None:
     assert expiring.wait_settled() is new
 
 
+@pytest.mark.exhaustive
 def test_the_newest_data_wins_after_the_deadline(expiring: Cluster) -> None:
     """The node that is behind can win, too, once it has fetched the write."""
     primary = expiring.primary

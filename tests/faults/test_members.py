@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from tests.support.fixtures import MakeCluster
@@ -31,6 +33,7 @@ def test_one_node_grows_to_three(make_cluster: MakeCluster) -> None:
     traffic.check(cluster)
 
 
+@pytest.mark.exhaustive
 def test_remove_the_primary(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(server="gunicorn")
     removed, (new, other) = cluster.primary, cluster.replicas

@@ -6,6 +6,8 @@ import socket
 import time
 from contextlib import suppress
 
+import pytest
+
 from litefs_django._litefs.peers.applications import set_tcp_options
 from tests.faults.actions import firewall, on_input
 from tests.support.fixtures import MakeCluster
@@ -46,6 +48,7 @@ def test_a_lost_response_does_not_keep_its_thread() -> None:
                 check_duration(now() - healed, below=3.5)
 
 
+@pytest.mark.exhaustive
 def test_short_interruption(start_cluster: MakeCluster) -> None:
     """The role has to be confirmed when all connections are lost. Writes wait for that, and none fails."""
     cluster = start_cluster(network=True, server="gunicorn", LEASE_TTL=10)
@@ -59,6 +62,7 @@ def test_short_interruption(start_cluster: MakeCluster) -> None:
     assert {write.status for write in traffic.visits if write.asked == primary.name} == {200}
 
 
+@pytest.mark.exhaustive
 def test_a_node_without_a_primary_leaves_visitors_to_the_others(start_cluster: MakeCluster) -> None:
     """Only the relays cannot reach each other, so the node sees that the other servers have a primary."""
     cluster = start_cluster(server="gunicorn", network=True, MAX_LAG=5)

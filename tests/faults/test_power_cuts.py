@@ -68,6 +68,7 @@ def test_the_primary_never_returns(start_cluster: MakeCluster, count: int) -> No
     assert cluster.primary.found("from the spool before taking over")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lost", [exhaustive("primary"), "standby", exhaustive("replica")])
 def test_any_node_stays_down(start_cluster: MakeCluster, lost: str) -> None:
     cluster = start_cluster(**OPTIONS)

@@ -40,6 +40,7 @@ def wait_until_compared(cluster: Cluster) -> None:
     cluster.wait_for(lambda: not any(mark.exists() for mark in marks), "all replicas have finished")
 
 
+@pytest.mark.exhaustive
 def test_planned_changes_leave_no_unreplicated_transactions(start_cluster: MakeCluster) -> None:
     cluster = start_cluster()  # after the failures of other tests, a node saves transactions as a precaution
     for node in cluster.nodes * 2:
@@ -58,6 +59,7 @@ def test_planned_changes_leave_no_unreplicated_transactions(start_cluster: MakeC
     assert not any((node.data / unreplicated.DIRECTORY).exists() for node in cluster.nodes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("moment", [exhaustive("catch up"), "handing the lease"])
 @pytest.mark.parametrize("killed", ["primary", "target"])
 def test_node_is_killed_during_a_switchover(cluster: Cluster, killed: str, moment: str) -> None:

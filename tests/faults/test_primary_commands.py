@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psutil
+import pytest
 
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from tests.support.applications import IDLE, python
@@ -67,6 +68,7 @@ def test_commands_never_run_on_two_nodes(make_cluster: MakeCluster, tmp_path: Pa
     assert "runs twice" not in path.read_text()
 
 
+@pytest.mark.exhaustive
 def test_restart_delay_of_a_command_grows(make_cluster: MakeCluster) -> None:
     node, replica = make_cluster(2, election="static").nodes
     marked = "sh -c 'echo process $$; exec sleep 1000'"
@@ -92,6 +94,7 @@ def test_restart_delay_of_a_command_grows(make_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_command_stops_while_litefs_hangs(make_cluster: MakeCluster) -> None:
     """Another node could be the primary meanwhile."""
     (node,) = make_cluster(1, election="static").nodes

@@ -146,6 +146,7 @@ def test_nodes_upgrade_one_by_one_and_go_back(
     last.succeed("litefs_migrate", "--timeout=30")  # asks the old primary for evidence
 
 
+@pytest.mark.exhaustive
 @accepted_releases
 def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
     """A new node sees that the server of an old one hangs, and hands its role to the other old one."""
@@ -345,6 +346,7 @@ def test_older_supervisor_is_refused(make_cluster: MakeCluster, released: Path, 
     node.tag("saved")
 
 
+@pytest.mark.exhaustive
 def test_node_with_new_migrations_takes_the_role(start_cluster: MakeCluster) -> None:
     """A new release of the project, as in a rolling update."""
     first = start_cluster(witnesses=1).primary

@@ -47,6 +47,7 @@ def test_without_the_state_of_the_standby_nothing_is_written(
     assert with_witness.primary.tags() == ["accepted"]
 
 
+@pytest.mark.exhaustive
 def test_all_files_come_back(with_witness: Cluster) -> None:
     for node in (with_witness.primary, with_witness.replica, with_witness.nodes[-1]):
         before, (lease,) = files(node), node.processes("lease")

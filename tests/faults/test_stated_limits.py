@@ -35,6 +35,7 @@ def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> 
     assert authors(survivor) == ["held"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("election", ["static", exhaustive("consul")])
 def test_a_start_without_a_primary_needs_all_migrations(make_cluster: MakeCluster, election: str) -> None:
     cluster = make_cluster(election=election, server="gunicorn")

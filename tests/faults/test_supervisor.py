@@ -51,6 +51,7 @@ def test_clean_restart_under_writers(node: Node) -> None:
     assert written <= set(node.tags())
 
 
+@pytest.mark.exhaustive
 def test_hanging_commit(make_cluster: MakeCluster) -> None:
     """The stop waits neither for it nor for a node that does not answer."""
     cluster = make_cluster(2, election="static")
@@ -68,6 +69,7 @@ def test_hanging_commit(make_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_litefs_killed_under_a_reader(node: Node) -> None:
     """The application keeps running and reconnects. Files that LiteFS has not finished are deleted."""
     node.start_and_wait(application=python(READER))
@@ -87,6 +89,7 @@ def test_litefs_killed_under_a_reader(node: Node) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_restart_delay_of_litefs_grows(make_cluster: MakeCluster) -> None:
     (node,) = make_cluster(1, election="static").nodes
     node.start_and_wait()
@@ -100,6 +103,7 @@ def test_restart_delay_of_litefs_grows(make_cluster: MakeCluster) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.exhaustive
 def test_replica_waits_for_its_primary(make_cluster: MakeCluster) -> None:
     """It logs the reason every second. SIGTERM stops it, although LiteFS itself ignores SIGTERM then."""
     primary, replica = make_cluster(2, election="static").nodes
@@ -126,6 +130,7 @@ def test_replica_waits_for_its_primary(make_cluster: MakeCluster) -> None:
     assert replica.stop() == 0
 
 
+@pytest.mark.exhaustive
 def test_metrics_while_litefs_hangs(start_cluster: MakeCluster) -> None:
     replica = start_cluster(2, **WITH_METRICS).replica
     with replica.paused("litefs"):

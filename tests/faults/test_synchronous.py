@@ -17,6 +17,7 @@ def is_ahead(node: Node, other: Node) -> bool:
     return ahead is not None and behind is not None and ahead > behind
 
 
+@pytest.mark.exhaustive
 def test_the_standby_reads_while_the_primary_fails(hosts: Cluster) -> None:
     """Its LiteFS has not applied the last writes, and only this node may become the primary: the read is canceled."""
     primary, standby = hosts.primary, hosts.standby
@@ -30,6 +31,7 @@ def test_the_standby_reads_while_the_primary_fails(hosts: Cluster) -> None:
     traffic.check(hosts)
 
 
+@pytest.mark.exhaustive
 def test_a_replica_is_ahead_of_the_standby(hosts: Cluster) -> None:
     """The standby fetches what it lacks, so that the replica need not copy the database."""
     primary, standby = hosts.primary, hosts.standby

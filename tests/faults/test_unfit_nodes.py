@@ -44,6 +44,7 @@ def test_the_server_of_a_replica_hangs(start_cluster: MakeCluster) -> None:
     wait_until_healthy(first)
 
 
+@pytest.mark.exhaustive
 def test_only_the_primary_reaches_its_server(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(server="gunicorn", witnesses=1)
     old, new = cluster.primary, cluster.replica
@@ -57,6 +58,7 @@ def test_only_the_primary_reaches_its_server(start_cluster: MakeCluster) -> None
     cluster.wait_for(lambda: f"Seen from {new.name}, the server of {old.name}" in problems(old), "it is reported")
 
 
+@pytest.mark.exhaustive
 def test_a_witness_decides_between_two_clocks(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(server="gunicorn", witnesses=1, clocks=True)
     old, new = cluster.primary, cluster.replica
@@ -67,6 +69,7 @@ def test_a_witness_decides_between_two_clocks(start_cluster: MakeCluster) -> Non
         cluster.promote(old)
 
 
+@pytest.mark.exhaustive
 def test_a_request_that_waits_for_a_primary_does_not_delay_a_stop(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(
         2, election="static", server="gunicorn", STOP_TIMEOUT=15, FORWARDING_TIMEOUT=60, DRAIN_TIME=2

@@ -7,6 +7,8 @@ from contextlib import ExitStack, closing
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.litestream_format import SECOND
 from litefs_django._litefs.backup.plan import plan
@@ -53,6 +55,7 @@ def test_the_old_primary_saves_them(start_cluster: MakeCluster) -> None:
     assert "nothing to dismiss" in old.succeed("litefs_status", "--dismiss")
 
 
+@pytest.mark.exhaustive
 def test_the_next_primary_continues_a_backup_that_has_them(start_cluster: MakeCluster, tmp_path: Path) -> None:
     """It needs no admin."""
     cluster = start_cluster(SYNCHRONOUS_MODE=False, BACKUP=f"file://{tmp_path}/store")

@@ -92,7 +92,7 @@ def test_all_machines_are_lost(make_site: MakeCluster, tmp_path: Path) -> None:
     assert start_restoring([replica], moment) == ["a c d"]  # the cluster has data
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("size", "files", "mistake"),
     [(1, ["upload"], "disk"), exhaustive(3, ["upload"], "disk"), exhaustive(3, [], "url")],
@@ -164,7 +164,7 @@ def test_invalid_option(make_site: MakeCluster) -> None:
     assert '--restore needs LITEFS["BACKUP"]' in node.run_command("litefs_run", "--restore", "--", "true").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_old_disk_image(make_site: MakeCluster, tmp_path: Path) -> None:
     node = make_site().primary
     node.start_and_wait()
@@ -192,7 +192,7 @@ def test_old_disk_image(make_site: MakeCluster, tmp_path: Path) -> None:
     assert "Healthy." in node.run_command("litefs_status").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_clone_of_an_idle_site(make_site: MakeCluster, tmp_path: Path) -> None:
     """The clone has all transactions, and so has to notice that the site is running."""
     site, clone = make_site().primary, make_site().primary

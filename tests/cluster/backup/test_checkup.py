@@ -50,7 +50,7 @@ def tls_server(directory: Path) -> Iterator[tuple[int, Path]]:
             thread.join()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_certificate_of_a_proxy(node: Node, tmp_path: Path) -> None:
     with tls_server(tmp_path) as (port, authority):
         url = f"s3://site/x?endpoint=https://127.0.0.1:{port}&forcePathStyle=true"
@@ -76,7 +76,7 @@ def test_no_server(node: Node) -> None:
     assert "firewall" in hint
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_server_that_never_responds(node: Node) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"s3://site/x?endpoint=http://127.0.0.1:{listener.getsockname()[1]}&forcePathStyle=true"
@@ -97,7 +97,7 @@ def test_directories(node: Node, tmp_path: Path) -> None:
     assert not list(directory.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_backup_of_another_cluster(node: Node, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/backup"
     write_mark(BackupStore(f"{url}/{DATABASE}"), Mark(node="web9", cluster="LFSC0000000000000009", token="token"))

@@ -25,6 +25,7 @@ def behind(node: Node) -> float:
     return report.behind
 
 
+@pytest.mark.exhaustive
 def test_last_owner_returns_last(start_cluster: MakeCluster, tmp_path: Path) -> None:
     """Only the owner and the backup have the last row. The others restart twice without the owner."""
     cluster = start_cluster(3, BACKUP=f"file://{tmp_path}/backup", SYNCHRONOUS_MODE=False)

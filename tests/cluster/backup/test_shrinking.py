@@ -14,7 +14,7 @@ from tests.support.plain import select, write
 from tests.support.traffic import Traffic
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_visitors_and_the_backup(start_cluster: MakeCluster, tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     cluster = start_cluster(server="gunicorn", BACKUP=f"file://{tmp_path}/store", LEASE_TTL=LONG_LEASE)

@@ -24,6 +24,7 @@ def wait_until_tested(primary: Node) -> None:
     primary.wait_for(lambda: any(it.tested_at for it in cluster_status(primary.settings).backups), "it is tested")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("election", ["raft", "static"])
 def test_state(start_cluster: MakeCluster, tmp_path: Path, election: str) -> None:
     """With Raft, each node shows the state. Otherwise only the primary does."""
@@ -45,6 +46,7 @@ def test_state(start_cluster: MakeCluster, tmp_path: Path, election: str) -> Non
     assert shown == ([primary.name] if election == "raft" else [])
 
 
+@pytest.mark.exhaustive
 def test_outage(start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = start_cluster(1, election="static", BACKUP=f"file://{tmp_path}/backup").primary
     wait_until_tested(primary)

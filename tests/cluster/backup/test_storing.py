@@ -93,7 +93,7 @@ def test_snapshot_while_writing(node: Node, store: BackupStore) -> None:
     assert prove(Catalog(store)) == txid(node)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_deleted_database_expires(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
     backup, maintenance = backup_of(node, store)
     assert why_absent(Catalog(store), None, 86400) == "its backup has no snapshot"
@@ -111,7 +111,7 @@ def test_a_deleted_database_expires(node: Node, store: BackupStore, monkeypatch:
     assert [store.header(file).size for level in range(10) for file in store.files(level)] == [0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_room_for_a_snapshot(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot does not fill the disk of LiteFS, and transactions are stored without it."""
     backup, maintenance = backup_of(node, store)

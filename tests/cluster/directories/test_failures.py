@@ -37,7 +37,7 @@ def local_files(node: Node) -> list[str]:
     return sorted(str(path.relative_to(node.media)) for path in node.media.rglob("*") if path.is_file())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, **SITE).nodes
     (node.media / "a").write_text("kept")
@@ -55,7 +55,7 @@ def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: Ma
     (node.media / "c").write_text("the directory is an ordinary one again")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, **SITE).nodes
     (node.media / "a").write_text("kept")
@@ -66,7 +66,7 @@ def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
     node.wait_ready()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("election", ["raft", exhaustive("static"), exhaustive("consul")])
 def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election: str) -> None:
     cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
@@ -111,7 +111,7 @@ def test_files_survive_the_primary_and_are_read_without_one(start_cluster: MakeC
     assert sorted(os.listdir(last.media)) == ["after", "before", "during"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_full_disk_leaves_nothing_behind(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, disks=128, **SITE).nodes
     with pytest.raises(OSError, match="No space left"):
@@ -151,7 +151,7 @@ def test_the_backup_has_rows_and_files_of_one_moment(start_cluster: MakeCluster,
     assert (node.media / marker("b.txt")).exists(), "a new upload must not get the URL of a lost one"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_space_of_deleted_files_can_be_returned(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, **SITE).nodes
     (node.media / "a").write_text("kept")

@@ -237,7 +237,7 @@ def test_the_second_of_two_conflicting_writers_gets_an_error(nodes: Cluster, mod
     assert seen(nodes, "a") == [b"1"] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
     (nodes.primary.media / "a").write_text("old content")
     path = nodes.replica.media / "a"
@@ -249,7 +249,7 @@ def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
             file.read()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_file_past_the_limit(nodes: Cluster) -> None:
     file = (nodes.replica.media / "a").open("wb", buffering=0)
     file.write(b"begin")
@@ -298,7 +298,7 @@ def memory(pid: int, field: str) -> int:
     return int(status.partition(f"{field}:")[2].split()[0]) * 1024
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_memory_does_not_grow_with_a_file(nodes: Cluster) -> None:
     def share(megabytes: int) -> None:
         content = os.urandom(megabytes << 20)

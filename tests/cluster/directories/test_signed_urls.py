@@ -65,6 +65,7 @@ def test_a_url_opens_one_file(site: Node) -> None:
     run(site, code)
 
 
+@pytest.mark.exhaustive
 def test_the_move_can_be_repeated_and_keeps_each_url(site: Node) -> None:
     code = """
         from unittest import TestCase

@@ -101,7 +101,7 @@ def visit(server: Server, nodes: Cluster) -> list[str]:
     return urls
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("worker", "plain_server"), [("wsgi", "gunicorn"), ("asgi", "uvicorn")])
 def test_a_server_changes_only_what_plain_django_does(
     nodes: Cluster, worker: str, plain_server: str, tmp_path: Path

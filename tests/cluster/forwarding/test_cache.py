@@ -24,7 +24,7 @@ def test_counters(site: Cluster) -> None:
         assert node.fetch("GET", path).json["count"] == count
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_concurrent_counts_are_all_different(site: Cluster) -> None:
     path = "/counted/?key=concurrent&cache=counters"
     with ThreadPoolExecutor(6) as threads:

@@ -63,7 +63,7 @@ def test_csrf_token_and_origin(site: Cluster) -> None:
     assert browser.post(site.replica, "/admin/login/", form, headers=[("Origin", site.replica.url)]).status == 302
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("server", "engine"),
     [
@@ -103,7 +103,7 @@ def test_session_save_every_request(cluster: Cluster, serve: Serve, server: str)
     assert [len(node.found("mail to ada")) for node in (cluster.primary, cluster.replica)] == [1, 0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", OTHER_ENGINES)
 def test_engines_that_extend_ours(cluster: Cluster, serve: Serve, engine: str) -> None:
     serve("gunicorn", django={"DATABASE": {"ENGINE": engine, "ATOMIC_REQUESTS": True}})

@@ -29,6 +29,7 @@ def test_every_node_serves_the_file(site: Cluster) -> None:
         assert (reply.status, reply.body) == (206, content[1_000_000:2_000_001])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("view", ["media", "opened"])
 def test_slow_download_does_not_block_replication(site: Cluster, view: str) -> None:
     content = os.urandom(12_000_000)  # Linux buffers up to 4 MiB for the sender
@@ -58,6 +59,7 @@ print(found and found[0][1].decode())
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("server", ["gunicorn"])
 def test_only_replicas_read_the_copy_in_data_path(site: Cluster) -> None:
     name = site.primary.fetch("POST", "/store/", b"content").json["url"].removeprefix("/media/")
@@ -67,6 +69,7 @@ def test_only_replicas_read_the_copy_in_data_path(site: Cluster) -> None:
     assert found == [b"None\n", b"content\n"]
 
 
+@pytest.mark.exhaustive
 def test_a_replica_removes_its_copy_of_a_deleted_upload(
     cluster: Cluster, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

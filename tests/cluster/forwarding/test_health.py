@@ -97,7 +97,7 @@ def test_other_urls_are_the_projects(site: Cluster) -> None:
     assert "reason" not in site.primary.fetch("GET", "/litefs/other").text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_liveness(start_cluster: MakeCluster) -> None:
     node = start_cluster(1, server="gunicorn", LEASE_TTL=LONG_LEASE).primary
     assert node.fetch("GET", "/litefs/liveness").status == 200

@@ -47,7 +47,7 @@ def test_a_canceled_view_runs_on_the_primary(site: Cluster, method: str) -> None
     assert replica.fetch(method, "/download/?name=other&until=/").text == replica.name
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_canceled_download_runs_there_next_time(site: Cluster) -> None:
     primary, replica = site.primary, site.replica
     with held(replica, "GET", "/download/?stream") as reply:

@@ -52,7 +52,7 @@ def test_cookie(site: Cluster) -> None:
     assert site.primary.fetch("POST", "/who/", b"").all("Set-Cookie") == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("server", "same_site", "expected"),
     [

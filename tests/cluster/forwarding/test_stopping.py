@@ -58,6 +58,7 @@ def test_promote_between_two_commits_of_a_request(site: Cluster) -> None:
     assert authors(primary) == ["held", "held again"]
 
 
+@pytest.mark.exhaustive
 def test_health_checks_fail_before_the_server_stops(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """The node serves all requests while its health checks fail and the `--on-primary` commands end."""
     cluster = make_cluster(1, server="gunicorn", LEASE_TTL=LONG_LEASE, DRAIN_TIME=1)

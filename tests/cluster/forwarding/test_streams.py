@@ -129,7 +129,7 @@ def test_development_server(cluster: Cluster, serve: Serve) -> None:
     assert cluster.replica.fetch("POST", "/who/", headers=[("Transfer-Encoding", "chunked")]).status == 411
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_memory_usage(site: Cluster) -> None:
     """Send and receive 200 MiB in four threads."""
     node, body = site.replica, bytes(50 << 20)

@@ -64,6 +64,7 @@ def test_proxy_between_nodes(cluster: Cluster, serve: Serve, server: str) -> Non
             assert browser.get(cluster.replica, "/session/").json == {"node": cluster.primary.name, "count": count}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("replica", "primary"), [("gunicorn", "uvicorn"), ("uvicorn", "gunicorn"), ("runserver", "gunicorn")]
 )
@@ -75,6 +76,7 @@ def test_different_servers(cluster: Cluster, serve: Serve, replica: str, primary
     assert cluster.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json == before | {"ours": []}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("server", ["runserver", "gunicorn", "uvicorn"])
 def test_force_script_name(cluster: Cluster, serve: Serve, server: str) -> None:
     """runserver does not provide the original path."""
@@ -85,6 +87,7 @@ def test_force_script_name(cluster: Cluster, serve: Serve, server: str) -> None:
         assert cluster.replica.fetch("POST", "/site/who/", b"").json["path"] == "/site/who/"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("server", "options", "headers", "path"),
     [("uvicorn", ["--root-path=/site"], [], "/who/"), ("gunicorn", [], [("SCRIPT_NAME", "/site")], "/site/who/")],
@@ -98,6 +101,7 @@ def test_path_prefix(
         assert node.fetch("POST", path, b"", headers).json["path"] == "/site/who/"
 
 
+@pytest.mark.exhaustive
 def test_csrf_cookie_domain(cluster: Cluster, serve: Serve, tmp_path: Path) -> None:
     """Django compares Referer with this domain and the port of the server, which a Unix socket does not have."""
     settings = {"CSRF_COOKIE_DOMAIN": "www.example.com", "SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]}

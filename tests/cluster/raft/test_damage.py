@@ -171,7 +171,7 @@ def test_fixed_primary_keeps_its_data(make_cluster: MakeCluster) -> None:
     wait_until_healthy(primary)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_node_without_its_copy_never_becomes_the_primary(start_cluster: MakeCluster) -> None:
     """The state after a crash in the middle of healing. Even a fixed primary stays a replica."""
     (node,) = start_cluster(1, election="static", tables=False).nodes

@@ -44,7 +44,7 @@ def test_two_nodes_and_a_witness(make_cluster: MakeCluster) -> None:
     assert check(witness)["supervisor"] == {"warning"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_suspended_node(start_cluster: MakeCluster) -> None:
     """The cause is litefs_run, not the lease process on RELAY_PORT or the mount."""
     (node,) = start_cluster(1, tables=False).nodes
@@ -56,7 +56,7 @@ def test_suspended_node(start_cluster: MakeCluster) -> None:
     assert {finding["subject"] for finding in found if finding["level"] == "error"} <= {"supervisor", "cluster"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_different_settings(make_cluster: MakeCluster) -> None:
     """litefs_run, litefs_check and litefs_status name them."""
     first, second, third = make_cluster().nodes
@@ -72,7 +72,7 @@ def test_different_settings(make_cluster: MakeCluster) -> None:
     assert f"- {ttl}." in first.run_command("litefs_status").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_primary_that_does_not_answer(start_cluster: MakeCluster) -> None:
     """The lease is long, so that it outlasts the commands."""
     cluster = start_cluster(2, LEASE_TTL=120)

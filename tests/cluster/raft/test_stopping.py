@@ -12,6 +12,7 @@ from tests.support.fixtures import LONG_LEASE, MakeCluster
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_stopping_replicas_do_not_replace_a_stopped_primary(make_cluster: MakeCluster) -> None:
     """If all nodes restart, a replica could write what no other node receives, and store that in the backup."""
     cluster = make_cluster(LEASE_TTL=LONG_LEASE, DRAIN_TIME=0)

@@ -94,7 +94,7 @@ def test_reads_on_a_former_primary(pair: Cluster, is_write: bool) -> None:
         assert bool(state.reads) is is_write
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_dbshell_waits_when_it_ends(strict_pair: Cluster) -> None:
     require_program("sqlite3")
     primary = strict_pair.primary
@@ -125,7 +125,7 @@ for function, *arguments in (
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_commands_that_find_their_work_done(
     strict_pair: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,7 +39,7 @@ def test_litefs_hangs(node: Node) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_vacuum_without_django(node: Node) -> None:
     """LiteFS would not replicate any later transaction."""
     node.start_and_wait()
@@ -61,7 +61,7 @@ def test_vacuum_without_django(node: Node) -> None:
     assert node.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_statement_that_hangs_on_a_killed_litefs_does_not_block_others(running: Node) -> None:
     """The test itself holds the locks, as a COMMIT that hangs."""
     paths = [writer_lock_path(running.run_path, DATABASE), commit_lock_path(running.run_path, DATABASE)]
@@ -111,7 +111,7 @@ def test_supervisor_killed(node: Node) -> None:
 
 
 @without_raft
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_stacked_dead_mounts(node: Node) -> None:
     node.start_and_wait()
     config = (node.run_path / "litefs.yml").read_text()
@@ -165,7 +165,7 @@ def test_killed_under_writers(node: Node) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_sigbus(node: Node) -> None:
     """SQLite maps the -shm file into memory, so an exit of LiteFS can kill readers with SIGBUS."""
@@ -182,7 +182,7 @@ def test_sigbus(node: Node) -> None:
     assert node.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_blocked_stdout(node: Node) -> None:
     """The supervisor keeps running: it updates the node file and restarts LiteFS."""
@@ -198,7 +198,7 @@ def test_blocked_stdout(node: Node) -> None:
     assert set(re.findall(r"^(\S+) \| ", output.decode(), re.MULTILINE)) <= {"app", "litefs", "litefs_run"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_without_fusermount3(node: Node) -> None:
     """As root, the bundled fusermount3 mounts and unmounts, also after a crash."""
@@ -225,7 +225,7 @@ for _ in range(5):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("prefix", [["unshare", "--pid", "--fork"], ["unshare", "--pid", "--fork", "--mount-proc"]])
 @without_raft
 def test_as_pid_1(node: Node, prefix: list[str]) -> None:
@@ -240,7 +240,7 @@ def test_as_pid_1(node: Node, prefix: list[str]) -> None:
     node.assert_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_supervisor_survives_without_file_descriptors(running: Node) -> None:
     supervisor, application = psutil.Process(running.pid), running.application_process()
     limits = supervisor.rlimit(resource.RLIMIT_NOFILE)

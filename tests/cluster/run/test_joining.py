@@ -34,7 +34,7 @@ def test_wrong_primary(bare_cluster: Cluster, name: str) -> None:
     assert "set it to 'node1'" in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_wrong_primary_that_does_not_answer(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(election="static", tables=False)
     first, second, third = cluster.nodes
@@ -65,7 +65,7 @@ def test_primary_with_an_empty_or_old_disk(start_cluster: MakeCluster) -> None:
     assert second.position() == held
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_recovery_from_an_empty_disk(start_cluster: MakeCluster) -> None:
     """Make the replica the primary, as the error message suggests."""
     cluster = start_cluster(2, election="static")
@@ -91,7 +91,7 @@ def test_node_of_another_cluster(bare_cluster: Cluster) -> None:
     assert "move" in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_second_machine_with_the_same_name(start_cluster: MakeCluster, tmp_path: Path) -> None:
     """It starts only after the first one has stopped. The other nodes notice a power failure a little later."""
     cluster = start_cluster(2, LEASE_TTL=LONG_LEASE, tables=False)
@@ -105,7 +105,7 @@ def test_second_machine_with_the_same_name(start_cluster: MakeCluster, tmp_path:
         new.wait_for(new.is_up, "LiteFS is up")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nodes_that_do_not_answer_are_ignored(start_cluster: MakeCluster) -> None:
     first, second = start_cluster(2, election="static", tables=False).nodes
     assert first.stop() == 0

@@ -60,6 +60,7 @@ def test_node(nodes: list[Node]) -> None:
     assert found["litefs_django_without_primary_seconds_total", ""] > 0  # while the nodes started
 
 
+@pytest.mark.exhaustive
 def test_all_processes_are_counted(nodes: list[Node]) -> None:
     primary, replica = nodes
     before = samples(primary), samples(replica)
@@ -79,6 +80,7 @@ def test_all_processes_are_counted(nodes: list[Node]) -> None:
         assert added(1, "litefs_django_forwarded_request_duration_seconds_count", "answered") == 10
 
 
+@pytest.mark.exhaustive
 def test_ended_process(nodes: list[Node]) -> None:
     """Its counts remain, and its files are removed."""
     primary = nodes[0]
@@ -95,6 +97,7 @@ def test_ended_process(nodes: list[Node]) -> None:
         assert not list(files.glob(f"*_{worker.pid}.db"))
 
 
+@pytest.mark.exhaustive
 def test_proxied_request(nodes: list[Node]) -> None:
     reply = nodes[0].fetch("GET", "/litefs/metrics", headers=[("X-Forwarded-For", "192.0.2.1")])
     assert reply.status == 403

@@ -33,7 +33,7 @@ def test_move_a_project(start_cluster: MakeCluster, tmp_path: Path) -> None:
     assert plain.succeed("shell", "-v0", "-c", "print(Tag.objects.get())") == "of the plain project\n"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_stop_during_an_import(node: Node, tmp_path: Path) -> None:
     """The import fails and changes nothing."""

@@ -43,6 +43,7 @@ def test_reload_only_a_release_that_can_start(node: Node) -> None:
     node.wait_for_line("got SIGHUP")
 
 
+@pytest.mark.exhaustive
 def test_gunicorn_reloads_on_sighup(start_cluster: MakeCluster) -> None:
     node = start_cluster(1, election="static", server="gunicorn").primary
     (worker,) = node.processes("worker")
@@ -52,6 +53,7 @@ def test_gunicorn_reloads_on_sighup(start_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_readiness_for_systemd(make_cluster: MakeCluster) -> None:
     """At the time of the message, the health check passes. The server's own message does not arrive."""
     (node,) = make_cluster(1, server="gunicorn", network=True, BIND_ADDRESS="127.0.0.1", LEASE_TTL=LONG_LEASE).nodes

@@ -80,7 +80,7 @@ def test_other_users_cannot_open_or_lock_files(node: Node) -> None:
     assert opened_by_nobody(*directories) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_application_in_the_group_of_litefs_run(node: Node) -> None:
     """Like gunicorn with --user, under systemd with Group=."""
     node.litefs["ALLOW_OTHER"] = True
@@ -93,7 +93,7 @@ def test_application_in_the_group_of_litefs_run(node: Node) -> None:
     assert stat.S_IMODE(node.run_path.stat().st_mode) == 0o750
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("allow_other", [False, True])
 def test_application_without_access(node: Node, allow_other: bool) -> None:
     node.litefs["ALLOW_OTHER"] = allow_other

@@ -29,7 +29,7 @@ while is_parent or not os.path.exists(sys.argv[1]):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_processes_of_commands_after_a_kill_of_litefs_run(node: Node, tmp_path: Path) -> None:
     """The next litefs_run waits until they have ended, and litefs_status says how to find them."""
@@ -66,7 +66,7 @@ Tag.objects.get_or_create(name="result")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_commands_follow_the_role(make_cluster: MakeCluster) -> None:
     """Before a switchover, a task can save its result. A command that ignores SIGTERM is killed."""
     cluster = make_cluster(2, LEASE_TTL=LONG_LEASE, STOP_TIMEOUT=10)
@@ -115,7 +115,7 @@ os.execv(sys.executable, [sys.executable, "-m", "litefs_django._litefs.superviso
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_migrations_that_never_arrive(make_cluster: MakeCluster) -> None:
     primary, replica = make_cluster(2, election="static").nodes
     primary.start_and_wait()
@@ -128,7 +128,7 @@ def test_migrations_that_never_arrive(make_cluster: MakeCluster) -> None:
     assert primary.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_sigterm_while_waiting_for_migrations(make_cluster: MakeCluster) -> None:
     primary, replica = make_cluster(2, election="static").nodes
     primary.start_and_wait()
@@ -146,7 +146,7 @@ def test_failing_migration(node: Node) -> None:
     assert not node.found("app |")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_litefs_killed_during_a_migration(node: Node, tmp_path: Path, is_killed: bool) -> None:
     """The migration is repeated, also if LiteFS's exit killed its process with SIGBUS (simulated)."""
@@ -183,7 +183,7 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_processes_started_by_a_migration_are_stopped(node: Node, tmp_path: Path) -> None:
     node.django |= FEW_MIGRATIONS

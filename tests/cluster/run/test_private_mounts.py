@@ -42,7 +42,7 @@ def read_only_root(node: Node) -> list[str]:
     return ["unshare", "--mount", "--propagation=private", "sh", "-c", READ_ONLY_ROOT, "sh", str(node.directory)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("allow_other", [False, True])
 @without_raft
 def test_the_application_gets_a_temporary_directory(node: Node, allow_other: bool) -> None:

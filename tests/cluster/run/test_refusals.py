@@ -22,6 +22,7 @@ def test_mount_path_not_empty(node: Node) -> None:
     assert (node.mount / "db.sqlite3").read_text() == "precious"
 
 
+@pytest.mark.exhaustive
 def test_mount_path_is_a_symbolic_link(node: Node) -> None:
     (node.directory / "elsewhere").mkdir(parents=True)
     node.mount.symlink_to(node.directory / "elsewhere")
@@ -37,6 +38,7 @@ def test_settings(node: Node) -> None:
     assert "'node9' is not in" in output
 
 
+@pytest.mark.exhaustive
 def test_system_checks(node: Node) -> None:
     node.django |= {"DATABASE": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(node.directory / "db.sqlite3")}}
     node.django["MIDDLEWARE"] = [
@@ -48,6 +50,7 @@ def test_system_checks(node: Node) -> None:
     assert "(litefs_django.E032) MIDDLEWARE: " in output
 
 
+@pytest.mark.exhaustive
 @without_raft
 def test_unknown_key_of_litefs_yml(node: Node) -> None:
     """LiteFS itself reports it."""
@@ -55,6 +58,7 @@ def test_unknown_key_of_litefs_yml(node: Node) -> None:
     assert "field fromat not found" in refusal(node)
 
 
+@pytest.mark.exhaustive
 def test_litefs_cloud_token(node: Node) -> None:
     node.environment |= {"LITEFS_CLOUD_TOKEN": "sekret", "LITEFS_CLOUD_ENDPOINT": node.url}
     output = refusal(node)
@@ -63,6 +67,7 @@ def test_litefs_cloud_token(node: Node) -> None:
     assert "sekret" not in output
 
 
+@pytest.mark.exhaustive
 def test_missing_commands_and_binary(node: Node) -> None:
     node.litefs["BINARY"] = "/nonexistent/litefs"
     output = refusal(node, "--on-primary", "/nonexistent/worker -v", application=["/nonexistent/server"])
@@ -71,11 +76,13 @@ def test_missing_commands_and_binary(node: Node) -> None:
     assert "Command not found: '/nonexistent/worker'.\nLiteFS cannot run here:\n" in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("line", ["'unclosed", ""])
 def test_invalid_on_primary_command(node: Node, line: str) -> None:
     assert "--on-primary" in refusal(node, "--on-primary", line)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
 def test_wrong_permissions(node: Node, key: str) -> None:
     path = Path(node.litefs[key])
@@ -86,6 +93,7 @@ def test_wrong_permissions(node: Node, key: str) -> None:
     assert f'LITEFS["{key}"]: {str(path)!r} is not writable' in refusal(node, prefix=prefix)
 
 
+@pytest.mark.exhaustive
 def test_directory_that_cannot_be_created(node: Node) -> None:
     node.directory.mkdir()
     node.data.write_text("a file")
@@ -102,6 +110,7 @@ def test_port_in_use(node: Node) -> None:
     assert "litefs |" not in output
 
 
+@pytest.mark.exhaustive
 @without_raft
 def test_litefs_cannot_start(node: Node) -> None:
     node.litefs["LITEFS_YML"] = {"log": {"format": "xml"}}
@@ -117,6 +126,7 @@ def second(make_cluster: MakeCluster, tmp_path: Path) -> Node:
     return make_cluster(1, tmp_path / "second").nodes[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shared", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
 def test_path_in_use(running: Node, second: Node, shared: str) -> None:
     names = ("litefs.yml", "node.json")
@@ -129,6 +139,7 @@ def test_path_in_use(running: Node, second: Node, shared: str) -> None:
     assert running.is_serving()
 
 
+@pytest.mark.exhaustive
 @without_raft
 def test_path_in_use_while_litefs_is_down(node: Node, second: Node) -> None:
     """Nothing is mounted, but MOUNT_PATH is locked."""

@@ -42,7 +42,7 @@ def test_a_start_shows_no_line_of_litefs(node: Node) -> None:
     assert node.found("litefs | ") == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_other_users_have_access_with_any_umask(node: Node) -> None:
     node.litefs["ALLOW_OTHER"] = True
@@ -63,7 +63,7 @@ def test_supervisor_is_small(node: Node) -> None:
     assert not [mapped.path for mapped in process.memory_maps() if "_sqlite3" in mapped.path]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_package_beside_manage_py(node: Node, tmp_path: Path) -> None:
     """The supervisor finds litefs_django although it removes this directory from its path."""
@@ -95,7 +95,7 @@ def test_arguments_and_environment_of_the_application(node: Node) -> None:
     assert f"app | {arguments} $PATH and spaces True {node.directory.parent}" in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_raft
 def test_closed_terminal_stops_the_node(node: Node) -> None:
     ours, theirs = os.openpty()

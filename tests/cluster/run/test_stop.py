@@ -26,6 +26,7 @@ def test_application_exits(node: Node, script: str, code: int) -> None:
     run_once(node, application=["sh", "-c", script], code=code)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @without_raft
 def test_exit_code_after_a_signal(node: Node, number: signal.Signals) -> None:
@@ -36,6 +37,7 @@ def test_exit_code_after_a_signal(node: Node, number: signal.Signals) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 @without_raft
 def test_exit_code_if_sigterm_kills_the_application(node: Node) -> None:
     node.start(application=["sleep", "1000"])
@@ -43,6 +45,7 @@ def test_exit_code_if_sigterm_kills_the_application(node: Node) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.exhaustive
 def test_exit_code_of_uvicorn(start_cluster: MakeCluster) -> None:
     """test_new_release.py stops gunicorn."""
     node = start_cluster(1, election="static", server="uvicorn").primary
@@ -50,6 +53,7 @@ def test_exit_code_of_uvicorn(start_cluster: MakeCluster) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_writers_outside_of_litefs_run(node: Node) -> None:
     """Their commits are blocked, then they lose the mount. No write is lost or of unknown outcome."""
     node.start_and_wait()
@@ -71,6 +75,7 @@ def test_writers_outside_of_litefs_run(node: Node) -> None:
     assert not [line for line in lines if "CommitOutcomeUnknown" in line]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [DATABASE, "not-in-the-settings"])
 def test_replica_that_lags(start_cluster: MakeCluster, name: str) -> None:
     """The stop waits until the replica has the last transaction. Here, a read blocks replication for a while."""

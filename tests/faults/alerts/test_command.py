@@ -67,6 +67,7 @@ def test_errors_contain_no_url(recipients: Recipients, run: Any, caplog: pytest.
     assert TOKEN not in caplog.text
 
 
+@pytest.mark.exhaustive
 def test_hanging_recipients_delay_no_other(recipients: Recipients, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(times, "TIMEOUT", 4.0)
     recipients.hangs = True
@@ -88,6 +89,7 @@ def test_no_success_if_nobody_is_told(run: Any, configure: Configure) -> None:
         call_command("litefs_alerts", "--test")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", ["mmost://{}:80/token", "json://{}?format=markdown"])
 def test_names_stay_text(recipients: Recipients, run: Any, monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     name = "*a* @all <!channel> <b> [c](d)"
@@ -107,6 +109,7 @@ def test_no_service_gets_the_token_of_another(recipients: Recipients, run: Any) 
     assert "HEARTBEAT_URL: failed: the value has several URLs" in str(lines)
 
 
+@pytest.mark.exhaustive
 def test_ignored_heartbeats_with_status_200(recipients: Recipients, run: Any) -> None:
     """The server imitates the bodies of Healthchecks.io and Uptime Kuma."""
     for body, result, is_problem in (

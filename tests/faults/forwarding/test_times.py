@@ -37,6 +37,7 @@ def test_read_your_writes(
         primary.kill_server()
 
 
+@pytest.mark.exhaustive
 def test_primary_drops_packets(cluster: Cluster, serve: Serve, server: str) -> None:
     with unresponsive_url() as url:
         serve(server, cluster.replica, urls={cluster.primary: url}, FORWARDING_TIMEOUT=1)
@@ -44,6 +45,7 @@ def test_primary_drops_packets(cluster: Cluster, serve: Serve, server: str) -> N
             assert_not_saved(add_author(cluster.replica, "never"))
 
 
+@pytest.mark.exhaustive
 def test_health_check_while_litefs_hangs(cluster: Cluster, serve: Serve, server: str) -> None:
     serve(server, node := cluster.primary)
     node.wait_ready()

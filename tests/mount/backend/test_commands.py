@@ -123,6 +123,7 @@ sys.exit(runner.run_tests(["on_the_mount"]))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("parallel", [1, 2])
 def test_test_databases_on_the_mount(shared_pair: Cluster, tmp_path: Path, parallel: int) -> None:
     node = shared_pair.primary
@@ -136,6 +137,7 @@ def test_test_databases_on_the_mount(shared_pair: Cluster, tmp_path: Path, paral
     assert not node.database("project.sqlite3").exists()
 
 
+@pytest.mark.exhaustive
 def test_test_database_in_memory_after_a_query(shared_pair: Cluster) -> None:
     """For example, a query in AppConfig.ready()."""
     run_python(
@@ -160,6 +162,7 @@ assert connection.connection.find_queue is None  # the connection of a group wou
 """
 
 
+@pytest.mark.exhaustive
 def test_a_backend_that_extends_this_one(pair: Cluster, tmp_path: Path) -> None:
     for node in pair.nodes:
         node.django["DATABASE"] = {"ENGINE": "tests.support.project.extended_backend"}

@@ -333,7 +333,7 @@ def test_without_a_supervisor_each_request_looks_for_the_mount(node: Node, conne
         assert new_names(connection) == {"new"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_without_a_supervisor_one_read_hangs_and_no_more(node: Node, connection: DatabaseWrapper) -> None:
     assert authors(connection).count() == AUTHORS
     node.kill()
@@ -353,7 +353,7 @@ ITERATIONS: dict[str, Callable[[DatabaseWrapper], Iterator[Any]]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_up_again", [False, True])
 def test_rows_that_are_fetched_one_by_one_without_a_supervisor(
     node: Node, connection: DatabaseWrapper, django_connection: DjangoConnections, is_up_again: bool

@@ -165,7 +165,7 @@ def test_a_transaction_with_a_closed_cursor(pair: Cluster, replica: DatabaseWrap
     assert authors(replica).filter(name="new").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_connection_is_closed_meanwhile(pair: Cluster, start_python: StartPython) -> None:
     """Python crashes if one thread closes a connection while another runs a statement."""
     code = """

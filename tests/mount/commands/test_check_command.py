@@ -36,6 +36,7 @@ def test_before_a_node_has_ever_run(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.exhaustive
 def test_missing_migrations(trio: Cluster) -> None:
     position = trio.primary.position()
     for node, fix in zip(trio.nodes, ["Run litefs_migrate.", "Migrate the primary (node1)"], strict=False):
@@ -48,12 +49,14 @@ def test_missing_migrations(trio: Cluster) -> None:
     assert trio.primary.position() == position
 
 
+@pytest.mark.exhaustive
 def test_missing_database_is_not_created(node: Node) -> None:
     _, printed, _ = run(node, "litefs_check")
     assert "warning  migrations   database 'default' (db.sqlite3) does not exist on this node yet." in printed
     assert not node.database().exists()
 
 
+@pytest.mark.exhaustive
 def test_problems_that_the_supervisor_reports(trio: Cluster) -> None:
     """The supervisor is a fake: a real one has no problem on demand."""
     node = trio.primary
@@ -65,6 +68,7 @@ def test_problems_that_the_supervisor_reports(trio: Cluster) -> None:
     assert {**expected, "id": "", "rule": "node-fault"} in found
 
 
+@pytest.mark.exhaustive
 def test_the_urls_of_nodes_that_run(trio: Cluster) -> None:
     """Requests can be forwarded to a node only if something listens at its URL."""
     first, second, third = trio.nodes
@@ -82,6 +86,7 @@ def test_the_urls_of_nodes_that_run(trio: Cluster) -> None:
     )
 
 
+@pytest.mark.exhaustive
 def test_text_output(trio: Cluster) -> None:
     trio.nodes[2].kill()
     node = trio.nodes[0]
@@ -96,6 +101,7 @@ def test_text_output(trio: Cluster) -> None:
     assert all(line.startswith(("error", "warning", " ")) for line in quiet.splitlines())
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_is_down(trio: Cluster) -> None:
     gone = trio.nodes[2]
     gone.kill()
@@ -121,6 +127,7 @@ def test_a_primary_that_is_down(trio: Cluster) -> None:
     assert of(found, "cluster")["message"] == "No node is primary."
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("index", [0, 2], ids=["primary", "replica"])
 def test_a_litefs_that_is_stopped(trio: Cluster, index: int) -> None:
     node = trio.nodes[index]
@@ -139,6 +146,7 @@ def test_a_litefs_that_is_stopped(trio: Cluster, index: int) -> None:
     wait_until(lambda: not errors_in(check(node)[1]), "it goes on")
 
 
+@pytest.mark.exhaustive
 def test_checks_do_not_wait_for_a_stopped_litefs(trio: Cluster) -> None:
     node = trio.nodes[1]
     with node.paused("litefs"):
@@ -156,6 +164,7 @@ def test_another_cluster(trio: Cluster, tmp_path: Path) -> None:
         assert errors[1] == "More than one node is primary: node1, node3."
 
 
+@pytest.mark.exhaustive
 def test_the_data_of_another_cluster(trio: Cluster) -> None:
     """Before such a node is started."""
     node = trio.nodes[2]
@@ -169,6 +178,7 @@ def test_the_data_of_another_cluster(trio: Cluster) -> None:
     assert f"'{node.data}' belongs to cluster LFSC0000000000000000, but node1 to cluster {own}." in error
 
 
+@pytest.mark.exhaustive
 def test_a_second_primary_before_it_is_started(trio: Cluster) -> None:
     node = trio.nodes[2]
     node.stop()
@@ -176,6 +186,7 @@ def test_a_second_primary_before_it_is_started(trio: Cluster) -> None:
     assert any("'node1' is the primary of the running cluster" in error for error in errors_in(found))
 
 
+@pytest.mark.exhaustive
 def test_a_port_that_another_program_has(trio: Cluster) -> None:
     node = trio.nodes[2]
     node.stop()
@@ -188,6 +199,7 @@ def test_a_port_that_another_program_has(trio: Cluster) -> None:
     )
 
 
+@pytest.mark.exhaustive
 def test_a_port_that_another_litefs_has(trio: Cluster) -> None:
     node, other = trio.nodes[1], trio.nodes[2]
     node.stop()
@@ -199,6 +211,7 @@ def test_a_port_that_another_litefs_has(trio: Cluster) -> None:
     assert f"another process ({other.pid}, litefs" in error["message"]
 
 
+@pytest.mark.exhaustive
 def test_a_port_whose_process_is_another_user_s(trio: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The process id is hidden, which a test as root must fake. litefs_check asks LiteFS itself instead."""
     monkeypatch.setattr(listening, "_listening_process", lambda port: None)
@@ -215,6 +228,7 @@ def test_a_port_whose_process_is_another_user_s(trio: Cluster, monkeypatch: pyte
     assert str(listening.find_listener(node.settings)).startswith(said)
 
 
+@pytest.mark.exhaustive
 def test_settings_changed_after_the_start(trio: Cluster) -> None:
     node = trio.nodes[1]
     nodes = {**node.litefs["NODES"], "node2": {"ADDRESS": "127.0.0.2", "HTTP_PORT": node.http_port}}
@@ -223,6 +237,7 @@ def test_settings_changed_after_the_start(trio: Cluster) -> None:
     assert "LiteFS is running, but does not listen on 127.0.0.2" in of(found, "port")["message"]
 
 
+@pytest.mark.exhaustive
 def test_disk_space(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "nodes", 1, bare=True)
     (node,) = cluster.nodes
@@ -240,6 +255,7 @@ def test_disk_space(tmp_path: Path) -> None:
         assert "commits are about to fail" in finding["message"]
 
 
+@pytest.mark.exhaustive
 def test_invalid_settings_are_the_only_findings(node: Node) -> None:
     code, found = check(node, MAX_LAG="10s")
     assert code == 1
@@ -248,6 +264,7 @@ def test_invalid_settings_are_the_only_findings(node: Node) -> None:
     assert finding["hint"] == "Write seconds, like 10, or timedelta(seconds=10)."
 
 
+@pytest.mark.exhaustive
 def test_without_litefs(node: Node) -> None:
     code, found = check(node, ENABLED=False)
     assert code == 0

@@ -72,7 +72,7 @@ def test_a_copy(filled: Cluster, out: Path, index: int, role: str) -> None:
     filled.wait_equal()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_by_file_name_with_verbosity_0(filled: Cluster, out: Path) -> None:
     assert succeed(filled.primary, "litefs_export", DATABASE, out / "copy", "-v", "0") == ""
     assert names_in(out / "copy") == ["a", "b"]
@@ -114,7 +114,7 @@ def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connecti
     assert set(names_in(file)) >= set(steps)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_connection: DjangoConnections) -> None:
     """Its file can contain uncommitted pages, so the copy needs a read transaction."""
     make_file(pair.primary.database(), "a", before="PRAGMA journal_mode = DELETE")
@@ -124,7 +124,7 @@ def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_conn
     assert copy_live(django_connection(pair.primary), out / "copy", progress) is None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None:
     file = out / "copy"
     file.write_text("precious")
@@ -142,7 +142,7 @@ def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None
     assert files(out) == ["copy"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_link_stays_a_link(filled: Cluster, out: Path) -> None:
     (out / "latest").symlink_to("monday")
     succeed(filled.primary, "litefs_export", "default", out / "latest")
@@ -163,7 +163,7 @@ def refused(node: Node, file: Path, reason: str) -> None:
     assert (files(file.parent) if file.parent.is_dir() else None) == there
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner")
 @pytest.mark.parametrize("name", ["planted", "planted/precious", "mine"])
 def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
@@ -177,7 +177,7 @@ def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
     assert (out / "elsewhere" / "precious").read_text() == "precious"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_invalid_targets(filled: Cluster, out: Path) -> None:
     node = filled.primary
     refused(node, node.mount / "copy", 'is in LITEFS["MOUNT_PATH"]')
@@ -197,7 +197,7 @@ def test_a_damaged_database(filled: Cluster, out: Path) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_room(filled: Cluster, out: Path) -> None:
     """A limit on the size of files stands for a full disk: SQLite gets the same kind of error."""
     grow(filled, 3_000_000)
@@ -210,7 +210,7 @@ def test_no_room(filled: Cluster, out: Path) -> None:
     assert files(out) == ["copy"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
     grow(filled, 3_000_000)
@@ -225,7 +225,7 @@ def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
         assert names_in(file) == ["a", "b"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
 def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     grow(filled, 25_000_000)
@@ -247,7 +247,7 @@ def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     assert files(out) == ["copy"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_litefs_dies(filled: Cluster, out: Path) -> None:
     grow(filled, 25_000_000)
     node, file = filled.replica, out / "copy"
@@ -260,21 +260,21 @@ def test_litefs_dies(filled: Cluster, out: Path) -> None:
     assert files(out) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_exports_to_one_file(filled: Cluster, out: Path) -> None:
     with AtomicFile(out / "copy"):
         refused(filled.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")
     succeed(filled.primary, "litefs_export", "default", out / "copy")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nothing_to_copy(pair: Cluster, out: Path) -> None:
     for node in pair.nodes:
         refused(node, out / "copy", f"Node {node.name!r} does not have database 'default' (db.sqlite3) yet.")
         assert not node.database().exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_litefs(filled: Cluster, out: Path) -> None:
     node = filled.replica
     node.kill()

@@ -203,6 +203,7 @@ def play(node: Node, directory: Path, code: str) -> list[str]:
     return run_python(node, f"DIRECTORY = {str(directory)!r}{PRELUDE}{code}").splitlines()
 
 
+@pytest.mark.exhaustive
 def test_ids_of_altered_renamed_and_missing_tables(node: Node, tmp_path: Path) -> None:
     assert play(node, tmp_path, IDS) == ["31", "11 32 21", "12 33 22"]
     assert select(tmp_path / "early", "SELECT seq FROM sqlite_sequence") == [1]
@@ -216,6 +217,7 @@ def test_upload_names(node: Node, tmp_path: Path) -> None:
     play(node, tmp_path, UPLOADS)
 
 
+@pytest.mark.exhaustive
 def test_a_database_that_gets_its_first_table_during_the_import(node: Node, tmp_path: Path) -> None:
     make_file(tmp_path / "plain", "imported")
     play(node, tmp_path, LATE_WRITE)
@@ -223,6 +225,7 @@ def test_a_database_that_gets_its_first_table_during_the_import(node: Node, tmp_
     assert select(node.database(), "SELECT seq FROM sqlite_sequence") == [7]
 
 
+@pytest.mark.exhaustive
 def test_a_damaged_database_is_replaced_with_a_warning(node: Node, tmp_path: Path) -> None:
     tables = """
         CREATE TABLE litefs_files_mediafile (id INTEGER PRIMARY KEY AUTOINCREMENT, name);
@@ -242,6 +245,7 @@ def test_a_damaged_database_is_replaced_with_a_warning(node: Node, tmp_path: Pat
     assert select(node.database(), "SELECT seq FROM sqlite_sequence") == [7]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_atomic", [True, False])
 def test_the_first_rows_of_migrations(node: Node, tmp_path: Path, is_atomic: bool) -> None:
     """They get the ids that they had the first time. Those of visitors are not used again."""

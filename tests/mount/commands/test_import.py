@@ -70,6 +70,7 @@ def test_a_new_database(pair: Cluster, plain: Path) -> None:
     assert all(each.is_running for each in pair.nodes)
 
 
+@pytest.mark.exhaustive
 def test_replacing_needs_confirmation(filled: Cluster, plain: Path) -> None:
     node, position = filled.primary, filled.primary.position()
     for answer in ("", "\n", "n\n"):
@@ -104,6 +105,7 @@ def test_the_old_content_is_kept_and_can_be_imported(filled: Cluster, plain: Pat
     assert names_on(node) == ["old"]
 
 
+@pytest.mark.exhaustive
 def test_by_file_name_with_verbosity_0(filled: Cluster, plain: Path) -> None:
     assert succeed(filled.primary, "litefs_import", DATABASE, plain, "--noinput", "-v", "0") == ""
     assert names_on(filled.primary) == ["a", "b"]
@@ -185,6 +187,7 @@ KINDS: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 def test_kinds_of_files(filled: Cluster, tmp_path: Path, make: Callable[[Path], object]) -> None:
     """The copy of each is converted for LiteFS, and the file is not changed."""
@@ -249,6 +252,7 @@ def refused(node: Node, file: Path, reason: str, position: object) -> None:
     assert kept(node) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("make", "reason"), UNUSABLE.values(), ids=UNUSABLE)
 def test_files_that_are_refused(filled: Cluster, tmp_path: Path, make: Callable[[Path], object], reason: str) -> None:
     (tmp_path / "in").mkdir()
@@ -259,18 +263,21 @@ def test_files_that_are_refused(filled: Cluster, tmp_path: Path, make: Callable[
     assert names_everywhere(filled) == ["old", "new"]
 
 
+@pytest.mark.exhaustive
 def test_a_refused_file_makes_no_database(node: Node, tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     refused(node, tmp_path / "empty", " is empty.", None)
     assert not node.database().exists()
 
 
+@pytest.mark.exhaustive
 def test_litefs_own_file(filled: Cluster) -> None:
     """SQLite would not find its WAL."""
     node = filled.primary
     refused(node, node.data / "dbs" / DATABASE / "database", " is a file of LiteFS without its WAL", node.position())
 
 
+@pytest.mark.exhaustive
 def test_on_a_replica(filled: Cluster, plain: Path) -> None:
     replica = filled.nodes[1]
     error = fail(replica, "litefs_import", "default", plain, "--noinput")
@@ -281,6 +288,7 @@ def test_on_a_replica(filled: Cluster, plain: Path) -> None:
     assert not (replica.data / "replaced").exists()
 
 
+@pytest.mark.exhaustive
 def test_no_litefs(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     for end in (node.kill, node.unmount):
@@ -289,6 +297,7 @@ def test_no_litefs(filled: Cluster, plain: Path) -> None:
     assert list(node.mount.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 def test_data_path_that_cannot_be_written(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     (node.data / "replaced").write_text("in the way")
@@ -296,6 +305,7 @@ def test_data_path_that_cannot_be_written(filled: Cluster, plain: Path) -> None:
     assert f"{node.data / 'replaced'} cannot be created (File exists)" in error
 
 
+@pytest.mark.exhaustive
 def test_during_another_write(filled: Cluster, plain: Path) -> None:
     """A program without the backend has an open transaction."""
     with closing(sqlite3.connect(filled.primary.database(), isolation_level=None)) as connection:
@@ -317,6 +327,7 @@ def on_a_small_disk(tmp_path: Path) -> Iterator[Cluster]:
         yield filled
 
 
+@pytest.mark.exhaustive
 def test_no_room(on_a_small_disk: Cluster, tmp_path: Path) -> None:
     node, position = on_a_small_disk.primary, on_a_small_disk.primary.position()
     file = make_file(tmp_path / "large", "new", size=3_000_000)
@@ -326,6 +337,7 @@ def test_no_room(on_a_small_disk: Cluster, tmp_path: Path) -> None:
     assert (node.position(), kept(node)) == (position, [])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("left", [0, 500_000], ids=["nothing can be kept", "what is kept finds room"])
 def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: Cluster, tmp_path: Path, left: int) -> None:
     """The disk fills up while the command waits for an answer."""
@@ -347,6 +359,7 @@ def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: Cluster, tmp_pa
     assert names_everywhere(filled) == ["new"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
 def test_interrupted(filled: Cluster, tmp_path: Path, number: int) -> None:
     """The signal comes while the new content is being written to the WAL."""
@@ -412,6 +425,7 @@ except CommandError as error:
 """
 
 
+@pytest.mark.exhaustive
 def test_litefs_dies_before_the_first_write(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     code = LITEFS_DIES_BEFORE_THE_FIRST_WRITE.format(pid=node.pid, mount=str(node.mount), file=str(plain))
@@ -440,6 +454,7 @@ except CommandError as error:
 """
 
 
+@pytest.mark.exhaustive
 def test_litefs_dies_after_the_commit(filled: Cluster, plain: Path) -> None:
     said = run_python(filled.primary, LITEFS_ENDS.format(file=str(plain)))
     (copy,) = kept(filled.primary)
@@ -468,6 +483,7 @@ def test_no_acknowledged_write_is_lost(filled: Cluster, tmp_path: Path, load: Lo
     assert names_everywhere(filled) == ["file2"]
 
 
+@pytest.mark.exhaustive
 def test_a_smaller_database(pair: Cluster, tmp_path: Path) -> None:
     """LiteFS stops replicating a database that shrinks."""
     primary = pair.primary
@@ -477,6 +493,7 @@ def test_a_smaller_database(pair: Cluster, tmp_path: Path) -> None:
     assert names_everywhere(pair) == ["a", "b"]
 
 
+@pytest.mark.exhaustive
 def test_a_database_with_auto_vacuum(pair: Cluster, tmp_path: Path) -> None:
     """It would shrink when rows are deleted."""
     primary = pair.primary

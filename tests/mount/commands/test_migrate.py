@@ -42,7 +42,7 @@ def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
     assert succeed(other, "litefs_migrate", "-v", "0") == ""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_replica_gives_up_after_the_timeout(bare_cluster: Cluster) -> None:
     replica = bare_cluster.nodes[1]
     error = fail(replica, "litefs_migrate", "--timeout", "1")
@@ -65,7 +65,7 @@ call_command("litefs_migrate", stdout=sys.stdout)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_replica_waits_for_hours(bare_cluster: Cluster) -> None:
     """A replica that gave up would stop voting, and the primary could lose its role during a long migration."""
     primary, replica = bare_cluster.nodes[:2]
@@ -89,7 +89,7 @@ def checked(node: Node) -> tuple[int, list[str]]:
     return code, [*output.splitlines(), *errors.splitlines()]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_checking(bare_cluster: Cluster) -> None:
     primary, replica, third = bare_cluster.nodes
     nothing = [f"{node}: db.sqlite3 lacks migrations, as on this node." for node in ("node1", "node2", "node3")]
@@ -128,7 +128,7 @@ def test_checking(bare_cluster: Cluster) -> None:
     assert lines[1].startswith("node3 was not checked: http://127.0.0.1:")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_litefs_starts_during_the_wait(bare_cluster: Cluster) -> None:
     primary, replica = bare_cluster.nodes[:2]
     succeed(primary, "litefs_migrate")
@@ -180,7 +180,7 @@ def test_a_migration_that_fails(bare_cluster: Cluster, tmp_path: Path) -> None:
     assert select(primary.database(), "SELECT app FROM django_migrations WHERE app LIKE 'litefs%'") == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("migration", [SLOW, NOT_ATOMIC], ids=["atomic", "other"])
 def test_two_at_once(node: Node, tmp_path: Path, migration: str) -> None:
     """The second one waits for the first, and does not run its migrations again."""
@@ -224,7 +224,7 @@ def test_the_next_run_continues(node: Node, tmp_path: Path, migration: str) -> N
     assert any(name.startswith("made_x_") for name in tables(node)), "the index is missing"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_kill_during_the_sites_code(node: Node, tmp_path: Path) -> None:
     """Without a transaction, only a person can tell what the code has changed."""
     node.environment |= project(tmp_path, NOT_ATOMIC)
@@ -238,7 +238,7 @@ def test_a_kill_during_the_sites_code(node: Node, tmp_path: Path) -> None:
     assert not (tmp_path / "changes" / "begun").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_task_unapply(pair: Cluster, tmp_path: Path) -> None:
     """It runs only on the primary, and keeps the first copy."""
     primary, copies = pair.primary, tmp_path / "copies"
@@ -273,7 +273,7 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["execute", "executescript"])
 def test_a_second_database_repeats_no_change(node: Node, tmp_path: Path, method: str) -> None:
     node.django["SECOND_DATABASE"] = True
@@ -303,7 +303,7 @@ class Command(migrate.Command):
     assert "['CreateModel', 'RunPython']" in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_schema_changes_without_a_state_are_rolled_back(node: Node, tmp_path: Path) -> None:
     """Otherwise the next run would fail with "table already exists"."""
     migration = """
@@ -334,7 +334,7 @@ class Migration(migrations.Migration):
 CHANGED_FIELD = 'AlterField("Note", "other", models.TextField(null=True))'
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("operation", "init_command", "keeps_old_pages"),
     [
@@ -357,7 +357,7 @@ def test_old_pages_of_a_table(
         assert (connection.serialize().count(b"markxxx") > 1500) == keeps_old_pages
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
     """After one, SQLite before 3.50.2 would keep all changed pages in memory."""
     check = "migrations.RunPython(lambda apps, editor: print('savepoints:', editor.connection.savepoint_ids))"
@@ -365,7 +365,7 @@ def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
     assert "savepoints: []" in node.succeed("litefs_migrate")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_error_after_the_commit(node: Node, tmp_path: Path) -> None:
     node.environment |= project(tmp_path, AFTER_COMMIT.replace("stop(apps, schema_editor))", "1 / 0)"))
     assert "It was applied, and the error came after its commit." in node.run_command("litefs_migrate").stdout
@@ -382,7 +382,7 @@ class Migration(migrations.Migration):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("statements", "code", "saved"),
     [

@@ -43,6 +43,7 @@ def make_file(path: Path, schema: str = SCHEMA) -> Path:
     return path
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("receiver", ["", "writes", "fails"])
 def test_backup_and_restore(pair: Cluster, tmp_path: Path, receiver: str) -> None:
     """A receiver that writes must not wait for the writes that the commands block."""
@@ -66,6 +67,7 @@ def test_conversion_to_another_page_size(node: Node, tmp_path: Path) -> None:
     assert "tables: 1, rows: 0" in succeed(node, "litefs_import", "default", file, SETTINGS)
 
 
+@pytest.mark.exhaustive
 def test_a_conversion_that_sqlite_cannot_do(node: Node, tmp_path: Path) -> None:
     """SQLite 3.40 cannot, newer versions can."""
     sql = "PRAGMA page_size = 8192; CREATE TABLE t (a, b AS (a + 1), CHECK (a > 0)); INSERT INTO t VALUES (1)"
@@ -74,6 +76,7 @@ def test_a_conversion_that_sqlite_cannot_do(node: Node, tmp_path: Path) -> None:
     assert code == 0 or "Convert it with a newer sqlite3 program: PRAGMA page_size = 4096;" in error
 
 
+@pytest.mark.exhaustive
 def test_a_view_that_names_its_schema(node: Node, tmp_path: Path) -> None:
     """SQLite cannot attach such a database."""
     sql = "CREATE TABLE t (x UNIQUE); CREATE VIEW v AS SELECT * FROM main.t"
@@ -81,6 +84,7 @@ def test_a_view_that_names_its_schema(node: Node, tmp_path: Path) -> None:
     assert "integrity check passed.\n" in succeed(node, "litefs_import", "default", file, SETTINGS)
 
 
+@pytest.mark.exhaustive
 def test_a_check_does_not_block_replication(
     pair: Cluster, tmp_path: Path, django_connection: DjangoConnections
 ) -> None:
@@ -96,6 +100,7 @@ def test_a_check_does_not_block_replication(
         assert cursor.fetchall() == [("b",)]
 
 
+@pytest.mark.exhaustive
 def test_what_cannot_be_checked(node: Node, tmp_path: Path) -> None:
     """A function that only the web server registers: the command copies the database, and names the table."""
     succeed(node, "litefs_import", "default", make_file(tmp_path / "plain"), SETTINGS)

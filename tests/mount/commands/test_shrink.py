@@ -104,6 +104,7 @@ def test_a_process_that_writes_much_before_and_after(hollow: Cluster) -> None:
     assert names_everywhere(hollow) == ["a", "b"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("step", "kills_litefs"),
     [
@@ -138,16 +139,19 @@ def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, k
     assert list(node.data.glob("replaced/*")) == []
 
 
+@pytest.mark.exhaustive
 def test_a_write_of_another_program_is_kept(hollow: Cluster) -> None:
     assert "dbshell has written meanwhile" in run_python(hollow.primary, OTHER_PROGRAM)
     assert names_everywhere(hollow) == ["a", "b", "c"]
 
 
+@pytest.mark.exhaustive
 def test_an_import_says_that_the_size_stays(hollow: Cluster, tmp_path: Path) -> None:
     said = succeed(hollow.primary, "litefs_import", "default", make_file(tmp_path / "small", "c"), "--noinput")
     assert said.endswith("The database keeps its size of 20.0 MB. litefs_shrink makes it smaller.\n")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page_size", [512, 65536])
 def test_free_pages_beyond_the_lock_page(tmp_path: Path, page_size: int) -> None:
     path = make_file(tmp_path / "file", "a", before=f"PRAGMA page_size = {page_size}")
@@ -158,6 +162,7 @@ def test_free_pages_beyond_the_lock_page(tmp_path: Path, page_size: int) -> None
         assert connection.execute("PRAGMA freelist_count").fetchone() == (pages - used - 1,)
 
 
+@pytest.mark.exhaustive
 def test_no_transaction_is_made_from_a_damaged_file(tmp_path: Path) -> None:
     path = make_file(tmp_path / "file", "a")
     free_pages.append(path, 4096, 10)

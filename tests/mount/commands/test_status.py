@@ -129,7 +129,7 @@ def test_a_replica_that_is_gone(trio: Cluster) -> None:
     assert re.search(r"^node3 +no answer$", printed, re.M)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_replica_that_hangs(trio: Cluster) -> None:
     hanging = trio.nodes[2]
     suspend(hanging.pid)
@@ -167,7 +167,7 @@ def test_a_replica_that_was_never_synchronised(make_cluster: MakeCluster) -> Non
     wait_until(lambda: not any("node2" in it for it in reasons(replica)), "the replica has caught up")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_replica_that_a_reader_keeps_behind(trio: Cluster) -> None:
     """LiteFS cannot apply transactions during a read. The lag is healthy up to MAX_LAG."""
     with open_database(trio.nodes[1]) as reader:
@@ -253,7 +253,7 @@ def test_watching(trio: Cluster) -> None:
         assert "Traceback" not in watching.printed
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_watching_exits_with_the_last_status(trio: Cluster) -> None:
     trio.nodes[2].kill()
     with Watching(trio.nodes[0], "--no-color") as watching:
@@ -262,7 +262,7 @@ def test_watching_exits_with_the_last_status(trio: Cluster) -> None:
         assert "\x1b[" not in watching.printed.replace(CLEAR, "")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_watching_with_json_prints_a_line_each_second(trio: Cluster) -> None:
     with Watching(trio.nodes[0], "--format", "json") as watching:
         wait_until(lambda: watching.printed.count("\n") >= 2, "it prints two lines")

@@ -100,6 +100,7 @@ def test_the_pages_reach_all_nodes_in_few_requests(pair: Cluster, other: sqlite3
     assert_continues(pair, "new")
 
 
+@pytest.mark.exhaustive
 def test_the_copy_of_a_large_wal_needs_room(pair: Cluster, other: sqlite3.Connection) -> None:
     node = pair.primary
     other.executescript("PRAGMA wal_autocheckpoint = 0; CREATE TABLE b AS SELECT 0 AS x")
@@ -113,6 +114,7 @@ def test_the_copy_of_a_large_wal_needs_room(pair: Cluster, other: sqlite3.Connec
     assert import_file(node, before=before) == (0, "")
 
 
+@pytest.mark.exhaustive
 def test_with_another_connection_in_the_process(pair: Cluster, other: sqlite3.Connection) -> None:
     node = pair.primary
     writes = count_wal_writes(node)
@@ -122,6 +124,7 @@ def test_with_another_connection_in_the_process(pair: Cluster, other: sqlite3.Co
     assert_continues(pair, "new")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_new_log", [False, True], ids=["same log", "new log"])
 def test_interrupts_leave_the_old_content(pair: Cluster, other: sqlite3.Connection, is_new_log: bool) -> None:
     node = pair.primary
@@ -136,6 +139,7 @@ def test_interrupts_leave_the_old_content(pair: Cluster, other: sqlite3.Connecti
     assert_continues(pair, "old")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("moment", ["Importing", "Writing"])
 def test_litefs_dies(pair: Cluster, other: sqlite3.Connection, moment: str) -> None:
     node = pair.primary

@@ -71,6 +71,7 @@ def start_name_server(machines: Machines) -> subprocess.Popen[bytes]:
     return named
 
 
+@pytest.mark.exhaustive
 def test_records(deployed: Project, machines: Machines) -> None:
     start_name_server(machines)
     turn_on(machines)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 
+import pytest
+
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import Project, request, visitors
@@ -16,6 +18,7 @@ UNUSED = 3_000_000  # bytes
 NODE_KEY = "/etc/caddy/litefs-node.pem"
 
 
+@pytest.mark.exhaustive
 def test_operations(deployed: Project, machines: Machines) -> None:
     turn_on(machines)
     with visitors(machines, *ALL) as early:

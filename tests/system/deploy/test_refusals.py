@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.system.deploy.machines import Machines, run
 from tests.system.deploy.memory import show_limit
 from tests.system.deploy.project import DOMAIN, Project
@@ -9,6 +11,7 @@ from tests.system.deploy.project import DOMAIN, Project
 FILES = "find /etc /srv /usr/local /var/lib -xdev -not -path '/var/lib/s*' -not -path '*/docker*' | sort"
 
 
+@pytest.mark.exhaustive
 def test_refusals(project: Project, machines: Machines) -> None:
     machines.boot(1)
     machines.set_hosts({DOMAIN: [1], "other.test": [1, 9]})

@@ -13,7 +13,6 @@ from contextlib import contextmanager
 import pytest
 
 from tests.support.machine import ROOT, wait_until
-from tests.support.variants import exhaustive
 from tests.system.deploy.machines import Machines, address
 from tests.system.deploy.project import (
     DOMAIN,
@@ -101,7 +100,8 @@ def check_web_server(machines: Machines) -> None:
     assert "ct count over" in machines.run(1, "nft list table inet litefs_connections")
 
 
-@pytest.mark.parametrize("returns", [False, exhaustive(True)], ids=["dead", "returned"])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("returns", [False, True], ids=["dead", "returned"])
 def test_replacing_the_primary(deployed: Project, machines: Machines, returns: bool) -> None:
     turn_on(machines)
     lost = primary(machines)

@@ -119,6 +119,7 @@ def test_raft(alone: Installation) -> None:
     alone.shows_that_it_runs()
 
 
+@pytest.mark.exhaustive
 def test_asgi(alone: Installation) -> None:
     nodes = {
         f"web{number}": {"ADDRESS": "127.0.0.1", "HTTP_PORT": 9000 + number, "URL": f"http://127.0.0.1:800{number}"}
@@ -167,12 +168,14 @@ def test_backup(alone: Installation) -> None:
         assert "stored" in run(alone.python, "-c", code, environment=keys, cwd=alone.directory)
 
 
+@pytest.mark.exhaustive
 def test_prometheus(alone: Installation) -> None:
     add(alone, "settings.py", 'LITEFS["METRICS"] = {}')
     code = "import django.test\nprint(django.test.Client().get('/litefs/metrics').text)"
     assert "# TYPE litefs_" in on_node(alone, code)
 
 
+@pytest.mark.exhaustive
 def test_django_prometheus(alone: Installation) -> None:
     add(alone, "settings.py", 'LITEFS["METRICS"] = {}\nINSTALLED_APPS += ["django_prometheus"]')
     code = """
@@ -186,6 +189,7 @@ def test_django_prometheus(alone: Installation) -> None:
     assert "django" not in run(alone.python, "-c", code).lower()
 
 
+@pytest.mark.exhaustive
 def test_alerts(alone: Installation) -> None:
     received = []
 
@@ -203,6 +207,7 @@ def test_alerts(alone: Installation) -> None:
     assert "shop.test" in message["title"]
 
 
+@pytest.mark.exhaustive
 def test_dns(alone: Installation) -> None:
     class PowerDns(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

@@ -26,6 +26,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "source"
 
 
+@pytest.mark.exhaustive
 def test_pip_upgrades_to_each_commit(source: Path) -> None:
     def git(*arguments: str) -> None:
         run("git", "-c", "user.name=Test", "-c", "user.email=test@example.com", *arguments, cwd=source)

@@ -271,6 +271,7 @@ default_storage.save("silence.wav", data)
 """
 
 
+@pytest.mark.exhaustive
 def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> None:
     """The browser makes a page for it, to which the Content-Security-Policy of the file applies."""
     nodes[0].succeed("shell", "--command", STORE_SOUND)

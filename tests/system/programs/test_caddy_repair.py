@@ -67,6 +67,7 @@ def test_renewal_needs_no_new_order(network: Network) -> None:
     assert as_caddy(network, "find litefs-copies/certificates -type f") == ""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("network", ["", exhaustive("2.11")], indirect=True)
 def test_first_order(network: Network) -> None:
     network.add(1, 1)
@@ -76,6 +77,7 @@ def test_first_order(network: Network) -> None:
     wait_until_trusted(network)
 
 
+@pytest.mark.exhaustive
 def test_caddy_that_runs_with_a_damaged_account(network: Network) -> None:
     """An earlier version has deployed this machine."""
     network.add(1, 1)
@@ -92,6 +94,7 @@ def test_caddy_that_runs_with_a_damaged_account(network: Network) -> None:
     wait_until_trusted(network)
 
 
+@pytest.mark.exhaustive
 def test_local_authority(network: Network) -> None:
     def root_after(damage: str) -> str:
         restart_after(network, damage)

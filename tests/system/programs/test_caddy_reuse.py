@@ -77,6 +77,7 @@ def test_only_pages_share_connections(start: Start) -> None:
     assert site.request("/large/20/") == (200, PIECE * 20)
 
 
+@pytest.mark.exhaustive
 def test_connections_have_a_lifetime(start: Start) -> None:
     assert not start(lifetime=0).reuses()
 
@@ -90,6 +91,7 @@ def test_a_page_that_has_run_is_not_repeated(start: Start, kind: str) -> None:
     assert site.server.count("began crash") == 1
 
 
+@pytest.mark.exhaustive
 def test_work_after_a_response_blocks_no_other_page(start: Start) -> None:
     site = start()
     assert site.request("/afterwards/") == (200, PIECE)
@@ -100,6 +102,7 @@ def test_work_after_a_response_blocks_no_other_page(start: Start) -> None:
     assert site.server.count("began port") == 1
 
 
+@pytest.mark.exhaustive
 def test_each_page_runs_once_while_workers_are_replaced(start: Start) -> None:
     site = start()
     stop = threading.Event()

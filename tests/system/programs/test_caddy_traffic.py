@@ -175,6 +175,7 @@ def test_other_machines_get_the_last_result(machine: Machine) -> None:
     assert ask({"Litefs-Django-Last-Result": "1"}) == 418
 
 
+@pytest.mark.exhaustive
 def test_repeated_checks_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     connect = Mock(wraps=applications.new_connection)
     monkeypatch.setattr(repeated_checks, "new_connection", connect)
@@ -223,6 +224,7 @@ def test_responses(machine: Machine, state: str) -> None:
             assert response.read() == b"last\n"
 
 
+@pytest.mark.exhaustive
 def test_only_heads_and_idle_connections_have_a_time_limit(machine: Machine) -> None:
     machine.replace("read_header 1m", "read_header 1s")
     machine.replace("idle 5m", "idle 1s")
@@ -247,6 +249,7 @@ def test_only_heads_and_idle_connections_have_a_time_limit(machine: Machine) -> 
     wait_until(lambda: machine.bodies == [b"slow"], "the body has arrived")
 
 
+@pytest.mark.exhaustive
 def test_quick_responses_to_posts_are_whole(machine: Machine) -> None:
     """Without body.Caddyfile, a busy Caddy cuts off about one in 400."""
 

@@ -163,6 +163,7 @@ def failed_deploy(network: Network) -> str:
     return str(error.value)
 
 
+@pytest.mark.exhaustive
 def test_a_deploy_orders_again_after_caddy_has_given_up(network: Network) -> None:
     network.add(1, 1)
     network.shell(1, CLOSE)
@@ -175,6 +176,7 @@ def test_a_deploy_orders_again_after_caddy_has_given_up(network: Network) -> Non
     assert network.is_trusted(1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("network", ["", "2.11"], indirect=True)
 def test_orders_are_limited_and_the_timer_continues(network: Network) -> None:
     def reloads_after(minutes: int) -> int:
@@ -210,6 +212,7 @@ def test_the_timer_only_reloads_caddy(network: Network) -> None:
     network.shell(1, f"rm /srv/config/orders {mistake}; touch {marker}; {TIMER}; test -e {marker}")
 
 
+@pytest.mark.exhaustive
 def test_the_reason_is_that_of_the_last_order(network: Network) -> None:
     network.add(1, 1)
     for count, firewall in enumerate((CLOSE, f"{OPEN}; {NO_AUTHORITY}"), 1):
@@ -236,6 +239,7 @@ def test_three_machines_and_their_replacements_need_one_certificate(
     assert network.shell(1, "find /var/lib/caddy -name '*.key' -printf '%u %m'") == "caddy 600"
 
 
+@pytest.mark.exhaustive
 def test_a_machine_whose_order_fails_gets_a_copy(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates, "_CHALLENGE_TIME", 0)
     for number in (1, 2):
@@ -245,6 +249,7 @@ def test_a_machine_whose_order_fails_gets_a_copy(network: Network, monkeypatch: 
     assert network.is_trusted(1)
 
 
+@pytest.mark.exhaustive
 def test_an_account_with_another_key_is_usable_after_a_deploy(network: Network) -> None:
     """With two domains, Caddy sometimes stores the key of another account."""
     network.add(1, 1)

@@ -24,6 +24,7 @@ from tests.support.writers import Writers
 pytestmark = pytest.mark.django_db(databases=[])
 
 
+@pytest.mark.exhaustive
 def test_switchovers_and_a_clean_stop_under_load(start_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = start_cluster(2, election="consul")
     switch_over_under_load(cluster, Writers(tmp_path / "switchovers", cluster.nodes, 4, idle=1), rounds=3)
@@ -45,6 +46,7 @@ def test_switchovers_and_a_clean_stop_under_load(start_cluster: MakeCluster, tmp
         assert len(node.found("LiteFS exited: exit code 0")) == 1
 
 
+@pytest.mark.exhaustive
 def test_target_is_no_candidate(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(2, election="consul")
     primary, replica = cluster.nodes
@@ -75,6 +77,7 @@ def test_commits_are_blocked_while_consul_hangs(start_cluster: MakeCluster) -> N
     assert_unharmed(cluster)
 
 
+@pytest.mark.exhaustive
 def test_full_nodes_do_not_pass_the_role_around(start_cluster: MakeCluster) -> None:
     """With Consul, the supervisors cannot ask each other for free space."""
     cluster = start_cluster(2, election="consul", disks=small_disk)
@@ -86,6 +89,7 @@ def test_full_nodes_do_not_pass_the_role_around(start_cluster: MakeCluster) -> N
     assert [len(node.found("is the primary now.")) for node in cluster.nodes] == [1, 1]
 
 
+@pytest.mark.exhaustive
 def test_dropped_packets(start_cluster: MakeCluster) -> None:
     """The primary steps down before Consul gives its lease to the other node."""
     cluster = start_cluster(2, election="consul", network=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.fixtures import MakeCluster
 
 
+@pytest.mark.exhaustive
 def test_a_primary_that_has_changed_and_is_busy(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(2, election="consul")
     old, new = cluster.primary, cluster.replica

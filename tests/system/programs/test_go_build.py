@@ -38,6 +38,7 @@ def compiling_processes(builder: int) -> list[psutil.Process]:
     return []
 
 
+@pytest.mark.exhaustive
 def test_replaces_the_target_with_the_same_bytes_in_any_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +84,7 @@ def test_modules_are_verified(
     assert not list((tmp_path / "target").iterdir())
 
 
+@pytest.mark.exhaustive
 def test_without_a_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Go gets temporary caches, and GOPROXY is kept."""
     for name in ("GOCACHE", "GOMODCACHE", "GOPATH", "HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
@@ -95,6 +97,7 @@ def test_without_a_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert not list((tmp_path / "temporary").iterdir())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGINT, exhaustive(signal.SIGTERM), signal.SIGKILL])
 def test_interrupted(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "target").mkdir()

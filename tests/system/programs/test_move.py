@@ -209,6 +209,7 @@ def test_move_after_a_killed_one(site: Site, tmp_path: Path) -> None:
     assert used.returncode == 0, used.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -242,12 +243,14 @@ def test_a_constraint_that_only_sqlite_has(site: Site, tmp_path: Path) -> None:
     check_refusal(site.move(tmp_path), tmp_path, "shop.Book, primary key 251, field pages", "NOT NULL")
 
 
+@pytest.mark.exhaustive
 def test_rows_that_a_policy_hides(site: Site, tmp_path: Path) -> None:
     site.execute("ALTER TABLE shop_pair ENABLE ROW LEVEL SECURITY")
     site.old["USER"] = "reader"
     check_refusal(site.move(tmp_path), tmp_path, "shop_pair", "row-level security")
 
 
+@pytest.mark.exhaustive
 def test_the_hint_for_a_router(site: Site, tmp_path: Path) -> None:
     site.more_settings = ROUTER
     refused = site.move(tmp_path)
@@ -264,6 +267,7 @@ def check_refusal(ended: subprocess.CompletedProcess[str], directory: Path, *exp
     assert list(directory.iterdir()) == []
 
 
+@pytest.mark.exhaustive
 def test_another_process_opens_the_file_meanwhile(site: Site, tmp_path: Path) -> None:
     """Its WAL would hide the moved rows."""
     (site.directory / "intruder").symlink_to(tmp_path / "moved.sqlite3")

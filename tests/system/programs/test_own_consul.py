@@ -60,6 +60,7 @@ def promote(cluster: Cluster, node: Node) -> None:
     cluster.wait_for(node.is_primary, f"{node.name} is the primary")
 
 
+@pytest.mark.exhaustive
 def test_no_connection_outlives_a_change(make_cluster: MakeCluster, django_connection: DjangoConnections) -> None:
     """Two histories have the same schema version, so an old connection would write into the wrong table."""
     cluster = make_cluster(2, election="consul")

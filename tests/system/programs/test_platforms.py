@@ -159,6 +159,7 @@ def test_first_deploy_and_update(make_cluster: MakeCluster, platform: Callable[[
                 start(nodes, sequence)
 
 
+@pytest.mark.exhaustive
 def test_only_an_empty_volume_is_made_private(make_cluster: MakeCluster) -> None:
     require(disk_problem())
     (node,) = make_cluster(1).nodes

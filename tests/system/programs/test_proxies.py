@@ -92,6 +92,7 @@ def test_visitors(site: Cluster, proxies: list[Proxy]) -> None:
         assert {visit.status for visit in failed} <= {500, 502, 503, 504}, failed
 
 
+@pytest.mark.exhaustive
 def test_litefs_hangs(site: Cluster, proxies: list[Proxy]) -> None:
     """HAProxy and Caddy stop using the node. nginx repeats the reads on other nodes after `proxy_read_timeout`.
 
@@ -122,6 +123,7 @@ def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
         assert Visitor().tag(proxy).status == 200
 
 
+@pytest.mark.exhaustive
 def test_haproxy_prefers_nodes_with_a_primary(site: Cluster, tmp_path: Path) -> None:
     """Without a majority, it uses the last node nevertheless."""
     survivor = site.replica

@@ -76,7 +76,7 @@ def test_what_the_system_checks_know(project: Path, settings: Settings) -> None:
     assert [id for id, _ in findings()] == ["W001", "W005", "W004", "W006"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["{}", "sqlite:///{}", "db+sqlite:///{}"])
 def test_other_sqlite_files(project: Path, settings: Settings, form: str) -> None:
     """A copy beside the database is not in use."""
@@ -117,7 +117,7 @@ def test_unusual_settings(project: Path, settings: Settings, configure: Configur
     assert "and also 'backups'" in message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("file", "kind"), [("_MAIN_12.toc", "Whoosh"), (".managed.json", "Tantivy")])
 def test_search_indexes(project: Path, settings: Settings, file: str, kind: str) -> None:
     """The names of the files that Whoosh 2.7.5 and Tantivy 0.27 create."""
@@ -170,7 +170,7 @@ def test_directories_of_own_settings(project: Path, settings: Settings) -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "value", "address"),
     [

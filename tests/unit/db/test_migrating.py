@@ -35,7 +35,7 @@ def record(shop: MigratingSite, error: str, number: object) -> str:
     return shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+)", error)[-1], str(number))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_release_without_the_migration_keeps_its_record(shop: MigratingSite) -> None:
     file = second(shop, TIMES_100, TYPO)
     assert "no such column: typo" in shop.migrate()
@@ -47,7 +47,7 @@ def test_a_release_without_the_migration_keeps_its_record(shop: MigratingSite) -
     assert (shop.price, shop.sql(RECORDS)) == (501, [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_other_operations_are_not_skipped(shop: MigratingSite) -> None:
     second(shop, TIMES_100, TYPO)
     shop.migrate()
@@ -62,7 +62,7 @@ def test_other_operations_are_not_skipped(shop: MigratingSite) -> None:
     assert shop.price == 501
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "atomic"), [("shop.0002_renamed", False), ("shop.0002", True)])
 def test_a_rewritten_migration_repeats_nothing(shop: MigratingSite, name: str, atomic: bool) -> None:
     file = second(shop, TIMES_100, TYPO)
@@ -73,7 +73,7 @@ def test_a_rewritten_migration_repeats_nothing(shop: MigratingSite, name: str, a
     assert shop.price == 500
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("operation", "atomic"),
     [
@@ -106,7 +106,7 @@ def test_records_of_earlier_versions(shop: MigratingSite) -> None:
     assert "has no unfinished migration shop.0002" in record(shop, error, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_djangos_migrate_ends_a_record(shop: MigratingSite) -> None:
     second(shop, TIMES_100, TYPO)
     shop.migrate()
@@ -143,7 +143,7 @@ def test_a_kill_after_each_commit(shop: MigratingSite) -> None:
     assert number > 6
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_operation_whose_description_has_an_address(shop: MigratingSite) -> None:
     code = """
         import os
@@ -172,7 +172,7 @@ def test_a_migration_in_a_zip_file(shop: MigratingSite) -> None:
     assert shop.price == 5
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("atomic", [True, False])
 def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> None:
     shop = MigratingSite(tmp_path, aliases=("default", "other"))

@@ -57,7 +57,7 @@ def prices(site: MigratingSite) -> list[int]:
     return [site.price, *site.sql("SELECT price FROM shop_item", "other")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @ORDERS
 @pytest.mark.parametrize(("applied", "atomic"), [("0001", False), ("0002", True)])
 def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomic: bool) -> None:
@@ -69,7 +69,7 @@ def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomi
     assert shop.price == 500
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "body",
     [
@@ -95,7 +95,7 @@ def test_an_old_migration_that_reads_a_former_column(shop: MigratingSite) -> Non
     assert STOPPED in shop.migrate()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_stopped_operation_that_has_written_does_not_run_again(shop: MigratingSite) -> None:
     write(shop, f"{OWN_UPDATE}\nitems.create(price=1)", atomic=False)
     assert STOPPED in shop.migrate()
@@ -120,7 +120,7 @@ def test_a_model_in_the_second_database(shop: MigratingSite, first: str) -> None
     assert prices(shop) == [5, 5]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("aliases", [("default", "other", "plain")])
 @pytest.mark.parametrize("plain", ["default", "plain"])
 def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
@@ -133,7 +133,7 @@ def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
     assert shop.sql("SELECT price FROM shop_item", plain) == [500]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @ORDERS
 @pytest.mark.parametrize("only", ["default", "other"])
 def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str) -> None:
@@ -144,7 +144,7 @@ def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str
     assert prices(shop) == [500, 500]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "hints", "expected"),
     [
@@ -191,7 +191,7 @@ def test_backwards(shop: MigratingSite) -> None:
     assert shop.sql("SELECT name FROM django_migrations WHERE app = 'shop'", "other") == ["0001"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_backwards_no_work_of_a_tenant_is_skipped(shop: MigratingSite) -> None:
     write(shop, f"items.create(price=1)\n{OWN_UPDATE}", "m.RunPython(m.RunPython.noop, change)")
     ended = shop.run("call_command('litefs_migrate')\ntasks.unapply(['shop.0001'], 'copies')")
@@ -199,7 +199,7 @@ def test_backwards_no_work_of_a_tenant_is_skipped(shop: MigratingSite) -> None:
     assert shop.sql("SELECT price FROM shop_item") == [500, 100]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "change",
     ["file.rename(f'{file}x')", "file.write_text(file.read_text() + 'x')", "file.unlink()", "shutil.rmtree('media')"],
@@ -214,7 +214,7 @@ def test_an_old_migration_changes_no_file_again(shop: MigratingSite, change: str
     assert upload.read_text() == "kept"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_files_that_each_run_may_change(shop: MigratingSite) -> None:
     lines = [
         "import logging, tempfile",

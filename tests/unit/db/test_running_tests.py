@@ -74,7 +74,7 @@ def received() -> Iterator[tuple[str, list[str]]]:
         yield server.url, requests
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
     [

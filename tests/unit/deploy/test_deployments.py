@@ -37,7 +37,7 @@ def test_staging(checkout: Checkout) -> None:
     assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'STAGE = os.environ.get("SHOP_ENV")'})
     assert checkout.deploy(*FIRST).has_begun
@@ -48,7 +48,7 @@ def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
     assert checkout.deploy("--status", "--deployment=production", SHOP_ENV="staging").stderr.startswith("Site: ")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> None:
     checkout.add({f"shop/{name}.py": "from .settings import *" for name in ("production", "staging")})
     assert checkout.deploy(*FIRST, "--backup=s3://bucket/live").has_begun
@@ -62,7 +62,7 @@ def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> Non
     assert checkout.deploy("--deployment=staging").has_begun
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})
@@ -79,7 +79,7 @@ def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     assert checkout.deploy("--noinput", "--replace-secrets").has_begun
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
     """Like load_dotenv(override=True)."""
     checkout.deploy(*FIRST)
@@ -115,7 +115,7 @@ def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> No
     assert [text.partition(",")[0] for text in deployed.losses(new, ["KEY"])] == losses
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_machine_with_the_name_of_a_file_in_the_release(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     path = checkout.path / "litefs_settings.py"

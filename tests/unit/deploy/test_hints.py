@@ -211,7 +211,7 @@ def describe(checkout: Checkout) -> Any:
     return json.loads(checkout.printed_on_machine(DESCRIBE, **VARIABLES))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_hints_end_their_problems_and_change_nothing_else(checkout: Checkout, case: Case) -> None:
     case.prepare(checkout)
@@ -237,7 +237,7 @@ def test_hints_end_their_problems_and_change_nothing_else(checkout: Checkout, ca
         assert part in after["settings"][name]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_old_output_of_collectstatic_gets_no_code(checkout: Checkout) -> None:
     """In STATICFILES_DIRS, it would give the admin the files of an old Django."""
     checkout.add({SETTINGS: 'STATIC_ROOT = BASE_DIR / "collected"', "collected/site.css": ""})
@@ -256,7 +256,7 @@ def test_the_line_that_silences_a_check(checkout: Checkout) -> None:
     assert checkout.deploy("--dry-run").refusal == ""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_line_for_a_missing_media_root(checkout: Checkout) -> None:
     checkout.add({MACHINES: GENERATED.replace('"directory"', '"database"')})
     line = checkout.deploy("move-uploads").refusal.splitlines()[1].strip()

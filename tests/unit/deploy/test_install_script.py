@@ -65,12 +65,14 @@ def test_our_name_is_not_fetched_for_another_package(tmp_path: Path) -> None:
     assert install(tmp_path, "addon", wheel=f"{own.name}[dns]") == "addon-1 litefs_django-1 server-2 shared-2"
 
 
+@pytest.mark.exhaustive
 def test_lock_with_some_hashes(tmp_path: Path) -> None:
     digest = hashlib.sha256(wheel(tmp_path, "a", 1, "Requires-Dist: overridden\n").read_bytes()).hexdigest()
     assert "PIP_EXTRA_INDEX_URL" in install(tmp_path, f"a==1 --hash=sha256:{digest[::-1]}", "uv.lock")
     assert install(tmp_path, f"a==1 --hash=sha256:{digest}\nserver==1", "uv.lock") == "a-1 own-1 server-1 shared-2"
 
 
+@pytest.mark.exhaustive
 def test_a_failing_build(tmp_path: Path) -> None:
     system = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
     write(tmp_path / "site/lib", {"pyproject.toml": system, "backend.py": "raise SystemExit('no compiler')"})
@@ -79,6 +81,7 @@ def test_a_failing_build(tmp_path: Path) -> None:
     assert 'LITEFS_DEPLOY["PACKAGES"] = [' in errors
 
 
+@pytest.mark.exhaustive
 def test_a_missing_package_for_a_build(tmp_path: Path) -> None:
     write(tmp_path / "site/lib", {"pyproject.toml": '[build-system]\nrequires = ["unknown"]'})
     assert "PIP_EXTRA_INDEX_URL" in install(tmp_path, "./lib")
@@ -98,6 +101,7 @@ def sdist(directory: Path, name: str, setuptools: int) -> Path:
     return Path(shutil.make_archive(str(directory / f"{name}-1"), "gztar", directory, source.name))
 
 
+@pytest.mark.exhaustive
 def test_only_pysyncobj_is_built_with_an_older_setuptools(tmp_path: Path) -> None:
     for name, version in {"pysyncobj": 77, "modern": 78}.items():
         wheel(tmp_path, "setuptools", version)
@@ -105,6 +109,7 @@ def test_only_pysyncobj_is_built_with_an_older_setuptools(tmp_path: Path) -> Non
     assert install(tmp_path, "modern", pysyncobj="pysyncobj==1") == "modern-1 own-1 pysyncobj-1 server-2 shared-2"
 
 
+@pytest.mark.exhaustive
 def test_the_index_and_the_hash_of_the_site_apply_to_pysyncobj(tmp_path: Path) -> None:
     digest = hashlib.sha256(sdist(tmp_path / "site/vendor", "pysyncobj", 77).read_bytes()).hexdigest()
     for version in (77, 78):

@@ -20,7 +20,7 @@ def add_page(checkout: Checkout, *lines: str) -> None:
     checkout.add({"shop/urls.py": f'html = ""\n{view}urlpatterns += [path("", index)]'})
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_admin_that_fails_and_a_missing_script(checkout: Checkout) -> None:
     add_page(checkout, """html = '<script src="/static/bundle.js"></script><img src="/static/no.png">'""")
     checkout.add({"shop/admin.py": "from django.contrib import admin\nadmin.site.get_app_list = lambda request: 1 / 0"})
@@ -37,7 +37,7 @@ def test_an_admin_that_fails_and_a_missing_script(checkout: Checkout) -> None:
     assert not list(checkout.path.glob("*.sqlite3"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_djangos_database_cache_gets_its_table(checkout: Checkout) -> None:
     cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "kept"}
     checkout.add({SETTINGS: f"CACHES = {{'default': {cache!r}}}"})
@@ -79,7 +79,7 @@ def test_no_service_is_reached(checkout: Checkout, line: str) -> None:
             service.accept()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_page_that_needs_this_computers_rows(checkout: Checkout) -> None:
     add_page(checkout, "from django.contrib.auth.models import Group", "Group.objects.get().save()", READ_UPLOAD)
     assert "With an empty database, / fails for a visitor" in checkout.deploy(*FIRST).refusal
@@ -93,7 +93,7 @@ def test_a_page_that_needs_this_computers_rows(checkout: Checkout) -> None:
     assert database.read_bytes() == before
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_build_is_left_to_the_machines(checkout: Checkout) -> None:
     add_page(checkout, """html = '<script src="/static/bundle.js"></script>'""")
     assert checkout.deploy(*FIRST).errors == {"E113"}
@@ -104,7 +104,7 @@ def test_a_build_is_left_to_the_machines(checkout: Checkout) -> None:
     assert "may need the result of 'python manage.py compilescss'" in checkout.deploy().stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_migration_that_would_repeat_only_with_rows(checkout: Checkout) -> None:
     migration = """
         from django.db import migrations, models

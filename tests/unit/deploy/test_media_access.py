@@ -86,7 +86,7 @@ def test_a_guarded_view(checkout: Checkout, uploads: str, module: str) -> None:
     assert checkout.printed_on_machine(START + code) == f"302 200 404 {refused} 200 200"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_hints_for_other_storages_change_no_url(checkout: Checkout) -> None:
     configure(checkout)
     checkout.add({"shop/models.py": STORAGES})
@@ -111,14 +111,14 @@ def test_the_hints_for_other_storages_change_no_url(checkout: Checkout) -> None:
         assert checkout.printed_on_machine(START + code) == f"{urls} {statuses} 404"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_line_for_photologue(checkout: Checkout) -> None:
     configure(checkout)
     checkout.add({"photologue/__init__.py": "", SETTINGS: 'INSTALLED_APPS += ["photologue"]'})
     assert '["PUBLIC_UPLOADS"] = ["photologue/photos/cache/"]' in checkout.deploy("--dry-run").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @both_places
 def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) -> None:
     configure(checkout, uploads)
@@ -154,7 +154,7 @@ def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) ->
     assert lines[5].endswith('"editor/2026/"] 200 403 200')
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @both_places
 def test_public_uploads_that_need_a_login(checkout: Checkout, uploads: str) -> None:
     configure(checkout, uploads)
@@ -189,7 +189,7 @@ def test_a_local_node_removes_only_its_own_uploads(tmp_path: Path) -> None:
     assert list(copy.iterdir()) == [copy / "old"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_first_deploy_copies_the_keys_of_the_local_nodes(checkout: Checkout) -> None:
     own = 'LITEFS_DEPLOY = {"PUBLIC_UPLOADS": True, "SHARED_DIRECTORIES": ["var/exports"]}'
     checkout.add({SETTINGS: f'{own}\nEXPORTS = BASE_DIR / "var" / "exports"'})

@@ -90,7 +90,7 @@ def test_machines_leave_a_release(tmp_path: Path) -> None:
         copy_without_machines(tmp_path / "old.tar", tmp_path / "new.tar", ["web22"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "refusal"),
     [
@@ -346,7 +346,7 @@ def test_fixes_on_a_deployed_site(rule: Rule, arguments: str, monkeypatch: pytes
     assert rule.problem("", "web2").hint == f"{by_hand} On your computer: manage.py litefs_deploy{arguments}"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_other_packages(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--dry-run").warnings.isdisjoint({"W015", "W016", "W034"})
     start = "def start():\n    BackgroundScheduler().start()"

@@ -49,7 +49,7 @@ def test_an_error_stands_last_and_alone(checkout: Checkout) -> None:
     assert (checkout.path / FILE).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_refusal_writes_the_settings_only_if_it_names_them(checkout: Checkout) -> None:
     checkout.add({"../machine/facts": "listeners=80:nginx"})
     result = checkout.deploy(*FIRST, VERBOSE)
@@ -62,7 +62,7 @@ def test_a_refusal_writes_the_settings_only_if_it_names_them(checkout: Checkout)
     assert (checkout.path / FILE).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_warning_names_its_cause(checkout: Checkout) -> None:
     checkout.add({"shop/templates/index.html": "{% cache 60 menu %}", "jobs/daily.py": "user.email_user('a', 'b')"})
     printed = checkout.deploy(*FIRST, "--dry-run").stdout

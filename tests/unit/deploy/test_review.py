@@ -59,7 +59,7 @@ def test_production_settings_with_their_variables(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(code, MAIL_KEY="a", SHOP_SECRET="own") == "live own"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_pythonpath_of_the_environment_file_adds_to_the_projects(checkout: Checkout) -> None:
     checkout.add({"src/prices.py": "", "vendor/taxes.py": "", ".env.production": "PYTHONPATH=vendor"})
     checkout.add({"shop/production.py": "from .settings import *\nimport prices, taxes"})
@@ -112,7 +112,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     assert printed == "FileSystemStorage text 403 403 404 404"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_alerts_by_mail(checkout: Checkout) -> None:
     admin = "a@site.test" if django.VERSION >= (6,) else ("A", "a@site.test")
     checkout.add({SETTINGS: f"ADMINS = [{admin!r}]"})
@@ -148,7 +148,7 @@ def test_alert_urls_stay_secret(checkout: Checkout) -> None:
     assert "hunter2" not in result.stdout + result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_query_at_import(checkout: Checkout) -> None:
     query = 'if "litefs_settings" in sys.modules: connection.cursor().execute("SELECT * FROM auth_group")'
     checkout.add({"shop/models.py": f"import sys\nfrom django.db import connection\n{query}"})
@@ -157,7 +157,7 @@ def test_a_query_at_import(checkout: Checkout) -> None:
     assert "INCLUDE" not in refusal
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_package_that_only_production_has(checkout: Checkout) -> None:
     settings = 'STORAGES = {"default": {"BACKEND": "fastfiles.Storage"}}'
     checkout.add({"shop/production.py": f"from .settings import *\n{settings}"})
@@ -167,7 +167,7 @@ def test_a_package_that_only_production_has(checkout: Checkout) -> None:
     assert not re.search("INCLUDE|File ", refusal)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> None:
     checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    STATIC_URL = "/media/"', "shop/models.py": MODELS})
     checkout.add({"shop/prod.py": "from .settings import *", "../machine/facts": "listeners=80:nginx"})
@@ -186,7 +186,7 @@ def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> 
     assert result.warnings & found == found - {"E116"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_known_warnings_are_counted(checkout: Checkout) -> None:
     first = checkout.deploy(*FIRST)
     texts = re.findall(r"^Warning: (.*(?:\n\t.*)*)", first.stdout, re.MULTILINE)
@@ -212,13 +212,13 @@ def test_state_in_memory(checkout: Checkout, cores: int, files: dict[str, str], 
     assert ("users are logged in on one process only" in checkout.deploy(*FIRST).stdout) == is_warned
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_only_settings_for_development(checkout: Checkout) -> None:
     checkout.add({"shop/development.py": "from .settings import *"})
     assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.use_old_settings_file()
     checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
@@ -255,7 +255,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(SHARED) == "MEDIA_ROOT"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_shared_directories_in_an_old_settings_file(checkout: Checkout) -> None:
     checkout.use_old_settings_file()
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data"]'})
@@ -266,7 +266,7 @@ def test_shared_directories_in_an_old_settings_file(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(SHARED) == "data"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
     """Like django-storage-url, with dj-database-url."""
     settings = """
@@ -284,7 +284,7 @@ def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(GET_UPLOADS).startswith("SharedStorage ")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_build_that_git_ignores(checkout: Checkout) -> None:
     checkout.add({".gitignore": "dist/", "shop/static/a.css": ""})
     checkout.add({f"shop/static/dist/{name}": "" for name in ("js/main-a1.js", ".vite/manifest.json")})
@@ -295,7 +295,7 @@ def test_a_build_that_git_ignores(checkout: Checkout) -> None:
     assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_domain_in_the_database(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'INSTALLED_APPS += ["django.contrib.sites"]\nSITE_ID = 1'})
     assert checkout.deploy(*FIRST).has_begun
@@ -312,7 +312,7 @@ def test_domain_in_the_database(checkout: Checkout) -> None:
     assert after == "[]"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_package_in_src(checkout: Checkout) -> None:
     checkout.add({"shop/urls.py": "import forgotten", "src/forgotten.py": "", ".gitignore": "forgotten.py"})
     (checkout.path / "shop").rename(checkout.path / "src/shop")
@@ -324,7 +324,7 @@ def test_package_in_src(checkout: Checkout) -> None:
     assert '="$release"/site/src:' in result.file("run")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_assets_beside_the_project(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'STATICFILES_DIRS = [BASE_DIR.parent / "frontend/dist"]', "../frontend/dist/a.js": ""})
     checkout.add({SETTINGS: 'TEMPLATES[0]["DIRS"] = ["../frontend/pages"]', "../frontend/pages/a.html": ""})
@@ -349,7 +349,7 @@ def test_every_id_is_documented() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_later_machine_with_ipv6(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST).has_begun
     ssh = checkout.machine / "ssh"

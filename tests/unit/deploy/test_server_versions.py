@@ -56,7 +56,7 @@ def make_wheel(directory: Path, name: str, version: str, *requirements: str) -> 
     return path.name
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "untested"),
     [

@@ -47,7 +47,7 @@ def test_written_files_are_reported_and_rescued(disk: Disk, is_old: bool) -> Non
     assert os.listdir(disk.root / "releases") == ["b"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_installing_again(disk: Disk) -> None:
     for text in "12":
         write(disk.install("a"), {"note": text})
@@ -57,7 +57,7 @@ def test_installing_again(disk: Disk) -> None:
     assert read(disk.state / "rescued") == {"a/site/note": "1", "a.2/site/note": "2"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_old_release_that_was_removed_in_part(disk: Disk) -> None:
     site = disk.install("a")
     write(site, {"note": "1"})
@@ -68,7 +68,7 @@ def test_old_release_that_was_removed_in_part(disk: Disk) -> None:
     assert read(disk.state / "rescued/a/site") == {"note": "1", "manage.py": ""}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("disk", ["/dev/shm"], indirect=True)
 def test_release_stays_without_space(disk: Disk) -> None:
     write(disk.install("a"), {"large": "x" * 200_000})
@@ -83,7 +83,7 @@ def test_release_stays_without_space(disk: Disk) -> None:
     assert read(disk.state) == {"rescued/a/site/large": "x" * 200_000}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @on_both_layouts
 def test_newly_named_directory(disk: Disk) -> None:
     write(disk.install("a"), {"data/a": "a", "data/db": "a", "data/db-wal": "a", "data/empty": "a"})
@@ -105,7 +105,7 @@ def test_newly_named_directory(disk: Disk) -> None:
     assert read(running / "data") == expected
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @on_both_layouts
 def test_file_that_is_open_while_its_directory_moves(disk: Disk) -> None:
     site = disk.install("a", {"data/log": "1"})
@@ -117,7 +117,7 @@ def test_file_that_is_open_while_its_directory_moves(disk: Disk) -> None:
     assert "12" in read(disk.state).values()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_directory_is_widened_and_narrowed(disk: Disk) -> None:
     write(disk.install("a", directories=["data/x"]), {"data/x/1": "1", "data/y/2": "2"})
     disk.switch("a")

@@ -66,7 +66,7 @@ def with_handler(handler: dict[str, Any], *names: str, **options: Any) -> dict[s
     return {"disable_existing_loggers": False, "handlers": {"own": handler}, "loggers": loggers}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("config", "own"),
     [
@@ -112,7 +112,7 @@ ask('/form', method='POST')
     assert "Refused POST /form from 192.0.2.7 with 403: Forbidden (CSRF cookie not set.)" in last
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_owner_can_silence_a_logger() -> None:
     config = with_handler(_NULL, "django.security.DisallowedHost", propagate=False)
     config["loggers"]["django.request"] = {"level": "ERROR"}

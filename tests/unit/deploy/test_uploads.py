@@ -56,7 +56,7 @@ OWN_DATABASE = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_first_migration_stores_a_file_in_a_second_database(checkout: Checkout) -> None:
     checkout.add(ARCHIVE)
     checkout.add({"shop/settings.py": OWN_DATABASE})
@@ -74,7 +74,7 @@ def test_only_a_url_that_the_site_has_shown(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(VISIT) == "200 200 302 302 418"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_existing_deployment_shows_no_more_until_its_owner_agrees(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'})
     checkout.use_old_settings_file()

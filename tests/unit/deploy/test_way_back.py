@@ -67,7 +67,7 @@ def test_migrations_that_stay_applied_are_named(shop: MigratingSite) -> None:
     assert (way.names, way.kept) == ([], ["shop.0002"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_table_that_returns_continues_with_its_ids(shop: MigratingSite) -> None:
     shop.write("shop.0002", 'm.CreateModel("Order", [("id", models.AutoField(primary_key=True))])', "shop.0001")
     assert not shop.migrate()
@@ -79,7 +79,7 @@ def test_a_table_that_returns_continues_with_its_ids(shop: MigratingSite) -> Non
     assert shop.sql("SELECT id FROM shop_order") == [8]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_own_code_and_warnings(shop: MigratingSite) -> None:
     shop.write("shop.0002", STARS, "shop.0001")
     shop.write("shop.0003", 'm.SeparateDatabaseAndState([m.RunSQL("SELECT 1", m.RunSQL.noop)])', "shop.0002")
@@ -92,7 +92,7 @@ def test_own_code_and_warnings(shop: MigratingSite) -> None:
     assert ["shop.0003" in each for each in found["warnings"]] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("earlier", "first", "is_obstacle"), [("", NOTE, False), ("", STARS, True), (STARS, NOTE, True)]
 )
@@ -108,7 +108,7 @@ def test_a_partly_applied_migration(shop: MigratingSite, earlier: str, first: st
         assert plan(shop)["obstacles"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     failing = 'm.RunSQL("SELECT 1", "UPDATE shop_item SET price = price + 1; SELECT typo")'
     shop.write("shop.0002", f"{NOTE}, {failing}, {TIMES_100}", "shop.0001", atomic=False)
@@ -126,7 +126,7 @@ def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     assert (shop.price, shop.sql(APPLIED)) == (6, ["shop.0001"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_branch_and_a_squashed_migration_of_both_releases(shop: MigratingSite) -> None:
     shop.write("shop.0002", STARS, "shop.0001")
     shop.write("shop.0001_squashed", f"{ITEM}, {STARS}", replaces=[("shop", "0001"), ("shop", "0002")])
@@ -152,7 +152,7 @@ def test_the_first_complete_copy_stays(shop: MigratingSite) -> None:
     assert [each.name for each in shop.path.glob("copies*")] == ["copies"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_kill_after_each_commit(tmp_path: Path) -> None:
     shop = MigratingSite(tmp_path, aliases=("default", "other"))
     shop.write("shop.0001", ITEM)
@@ -169,7 +169,7 @@ def test_a_kill_after_each_commit(tmp_path: Path) -> None:
     assert number > 8
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reuses_name", [False, True])
 def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
     """Its content type and permissions return to the older release, and go on to the next one."""
@@ -192,7 +192,7 @@ def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
     assert (site.sql(model), set(site.sql(permissions))) == (["article"], newer)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("operations", "is_lost"),
     [
@@ -211,7 +211,7 @@ def test_a_later_release_lacks_a_migration_that_stays(shop: MigratingSite, opera
     assert (found["lost_columns"], found["unknown"]) == (["shop_item.note"] if is_lost else [], ["shop.0002_note"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite) -> None:
     file = shop.write("shop.0002_note", NOTE, "shop.0001")
     assert not shop.migrate()
@@ -221,7 +221,7 @@ def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite
     assert json.loads(shop.run(untried).stdout)["lost_columns"] == ["shop_item.note"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_release_may_drop_its_own_columns(shop: MigratingSite) -> None:
     forget = 'm.SeparateDatabaseAndState(state_operations=[m.RemoveField("Item", "note")])'
     shop.write("shop.0002", f"{NOTE}, {forget}", "shop.0001")
@@ -231,7 +231,7 @@ def test_a_release_may_drop_its_own_columns(shop: MigratingSite) -> None:
     assert json.loads(shop.run(REHEARSE).stdout)["lost_columns"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nothing_is_unapplied_beneath_a_migration_that_stays(shop: MigratingSite) -> None:
     shop.write("shop.0002", NULLABLE, "shop.0001")
     file = shop.write("blog.0001", "", "shop.0002")

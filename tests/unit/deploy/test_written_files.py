@@ -93,7 +93,7 @@ def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
     assert default_storage.listdir("") == ([], ["ä\n"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Disks(disk := Disk(tmp_path / "web1", tmp_path / "state"))
     write(disk.install("old"), {"media/a": "1"})
@@ -118,7 +118,7 @@ def test_other_files_are_not_copied_as_uploads(tmp_path: Path, monkeypatch: pyte
         assert archive.getnames() == [".", "./a", "./scans.txt"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR, "/media/"'})
     checkout.manage("migrate")
@@ -126,7 +126,7 @@ def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--no-copy-data").has_begun
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = tmp_path / "checkout/src/data"
     monkeypatch.setattr(first_data, "local_databases", lambda: {"default": local / "site.db"})

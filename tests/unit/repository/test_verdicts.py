@@ -80,19 +80,19 @@ def test_only_a_late_result_gets_a_second_chance(tmp_path: Path) -> None:
     assert names == {"test_late", "test_skipped", "test_module.py"}, output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_summary_names_the_versions(tmp_path: Path) -> None:
     _, output = passed(tmp_path, "-k", "skipped", no_skips="")
     assert f"Tested with Python {platform.python_version()}, Django {django.get_version()} and SQLite 3." in output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_skip_can_be_a_failure(tmp_path: Path) -> None:
     names, output = passed(tmp_path, "-k", "skipped", no_skips="1")
     assert not names & {"test_skipped", "test_module.py"}, output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_test_can_have_a_longer_timeout(tmp_path: Path) -> None:
     (tmp_path / "test_long.py").write_text(
         "import pytest, time\n@pytest.mark.timeout(60)\ndef test_it(): time.sleep(3)"

@@ -48,7 +48,7 @@ def mixture_beside_two_reports() -> list[Request]:
 
 
 # Both together would be more connections than gunicorn's backlog holds.
-@pytest.mark.parametrize("traffic", [burst, mixture_beside_two_reports])
+@pytest.mark.parametrize("traffic", [burst, pytest.param(mixture_beside_two_reports, marks=pytest.mark.exhaustive)])
 def test_same_responses(interface: str, traffic: Callable[[], list[Request]]) -> None:
     requests = traffic()
     with ThreadPoolExecutor() as pool:

@@ -175,7 +175,7 @@ def test_a_proxy_can_send_the_rest_of_a_refused_upload(start: Start) -> None:
     assert (response.status, b"too large" in response.read()) == (413, True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("view", ["large", "stream"])
 def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str) -> None:
     """The view ends, with any read transaction of its stream, before the visitor has read anything."""
@@ -429,7 +429,7 @@ def test_a_worker_with_hung_views_is_replaced(start: Start) -> None:
     assert server.worker != worker
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_is_replaced_if_endless_loops_keep_it_busy(start: Start) -> None:
     server = start("admission._IDLE_LOAD, watchdog.HUNG = -1, 0.3")
     worker = server.worker
@@ -442,7 +442,7 @@ def test_a_worker_is_replaced_if_endless_loops_keep_it_busy(start: Start) -> Non
     assert "Replacing the worker, because requests that hang keep the CPU busy: " in server.log
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_stream_hangs_once_its_visitor_has_left(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.1, 0.5")
     worker, visitors = server.worker, [server.send("/stream/1/?gate") for _ in range(PLACES)]

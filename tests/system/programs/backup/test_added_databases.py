@@ -111,6 +111,7 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     wait_until_healthy(third.primary)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", ["file"], indirect=True)
 def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster, copy = start_cluster(2, BACKUP=url, LEASE_TTL=LONG_LEASE), tmp_path / "copy"
@@ -147,6 +148,7 @@ def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path
     wait_until_healthy(new)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", ["file"], indirect=True)
 def test_another_cluster_adds_nothing(url: str, start_cluster: MakeCluster, tmp_path: Path) -> None:
     site = start_cluster(1, directory=tmp_path / "site", election="static", BACKUP=url).primary
@@ -161,6 +163,7 @@ def test_another_cluster_adds_nothing(url: str, start_cluster: MakeCluster, tmp_
     wait_for_all(other)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", ["file"], indirect=True)
 def test_earlier_release(url: str, make_cluster: MakeCluster, tmp_path: Path) -> None:
     """It stores no added database, but restores one, and continues the others."""

@@ -71,6 +71,7 @@ def some_errors() -> Callable[[str], int | None]:
     return lambda method: 503 if next(numbers) % 3 == 0 else None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", [exhaustive(slow), some_errors()], ids=["slow", "errors"])
 def test_bad_storage(
     node: Node, proxy: FaultyProxy, store: BackupStore, tmp_path: Path, fault: Callable[[str], int | None]

@@ -196,7 +196,7 @@ def test_a_name_adds_no_line(site: Simulation) -> None:
     assert "Problem (worker-exits): c: job  Fix: rm  " in site.received["mail"][0].body.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(4, 40))])
 def test_random_failures(site: Simulation, seed: int) -> None:
     """Each channel hears of a lasting problem, never of its end before it ends, and of nothing once all is well."""

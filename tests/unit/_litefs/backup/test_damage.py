@@ -78,7 +78,7 @@ def test_each_file(node: Node, restore: Restore, storage: MemoryStorage, damage:
         assert sorted(shown) == lost, path
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @each_damage
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("index", [-1, -2])

@@ -167,7 +167,7 @@ def test_clock_that_was_ahead(node: Node, restore: Restore, clock: Clock, ahead:
         restore(min(unknown) - ahead)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lacks", [0, 2])
 @pytest.mark.parametrize("behind", [35, 40 * DAY])
 def test_new_primary_whose_clock_is_behind(

@@ -136,7 +136,7 @@ def test_transactions_in_lost(released: Path, store: BackupStore, tmp_path: Path
     assert [each.history.name.partition("/")[0] for each in overview(Catalog(store))] == ["0", "lost"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("at", [33, 37, 38])
 def test_flipped_time(released: Path, store: BackupStore, tmp_path: Path, at: int) -> None:
     """The headers have no checksum of their own."""

@@ -258,7 +258,7 @@ def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
     cluster.run_until(lambda: cluster.nodes["web1"].status().votes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_random_faults_and_changes(start: Start, seed: int) -> None:
     cluster = start("web1", "web2", "web3", nodes=5, seed=seed)

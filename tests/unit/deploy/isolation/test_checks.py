@@ -19,7 +19,7 @@ READY = f"""
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
     oracle.add_writes()
     oracle.checkout.add({"shop/urls.py": "urlpatterns[-1] = path('', lambda request: index(request).missing)"})
@@ -49,7 +49,7 @@ def test_an_app_that_needs_a_service(oracle: Oracle) -> None:
     assert not oracle.take_contacts()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_module_that_needs_a_service(oracle: Oracle) -> None:
     module = f"import os\nfrom shop import ways\n{CONNECT}"
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/models.py": module})
@@ -60,7 +60,7 @@ def test_a_module_that_needs_a_service(oracle: Oracle) -> None:
     assert not oracle.take_contacts()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
     files = {"shop/settings.py": f"from shop import ways\n{CONNECT}", "shop/apps.py": READY}
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", **files})
@@ -71,7 +71,7 @@ def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
     assert oracle.take_contacts()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_settings_that_fetch_secrets_through_a_library(oracle: Oracle) -> None:
     """Google's Secret Manager uses gRPC, which connects in C."""
     settings = """

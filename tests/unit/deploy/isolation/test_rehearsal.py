@@ -72,7 +72,7 @@ def test_a_migration_that_needs_a_service(site: Oracle) -> None:
     assert (found["aliases"], found["is_measured"]) == (["default"], False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not kernel.can_confine_writes(), reason="Linux lacks Landlock")
 @pytest.mark.parametrize(
     ("code", "reason"),
@@ -88,7 +88,7 @@ def test_a_migration_that_the_kernel_refuses(site: Oracle, code: str, reason: st
     assert found["untried"][0] == f"shop.0001_change was not tried, because {reason}."
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
     site.add_migration(f"while ways.attempt(['tcp'], '', {site.port}): pass")
     found = rehearse(site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._PATIENCE = 0")
@@ -103,7 +103,7 @@ def test_a_refusal_counts_once_its_reason_is_stored(tmp_path: Path) -> None:
     assert isolation.last_refusal_time() is not None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_page_that_needs_a_service(site: Oracle) -> None:
     site.add_migration("import sys; assert 'manage.py' in sys.argv")
     # The start catches the same refusal.
@@ -113,14 +113,14 @@ def test_a_page_that_needs_a_service(site: Oracle) -> None:
     assert (found["untried"], found["is_measured"]) == ([f"the page / was not tried, because {REASON}"], True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_start_that_needs_a_service(site: Oracle) -> None:
     site.add_migration("pass")
     site.checkout.add({"shop/models.py": f"from shop.ways import *\nif 'NODE' in os.environ: connect({site.port})"})
     assert rehearse(site)["untried"] == [f"the migrations were not tried, because at the site's start {REASON}"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_settings_that_fetch_secrets(site: Oracle) -> None:
     site.add_migration(f"ways.connect({site.port})")
     site.checkout.add({"litefs_settings.py": f"from shop import ways\nways.connect({site.port})"})
@@ -128,7 +128,7 @@ def test_settings_that_fetch_secrets(site: Oracle) -> None:
     assert site.take_contacts() == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("migration", "error"), [("1 / 0", "The migrations fail"), ("pass", "status 500")])
 def test_a_refused_error_report_excuses_no_fault(site: Oracle, migration: str, error: str) -> None:
     reporter = f"""
@@ -152,7 +152,7 @@ def test_a_refused_error_report_excuses_no_fault(site: Oracle, migration: str, e
     assert error in found["error"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_thread_belongs_to_the_part_that_has_started_it(site: Oracle) -> None:
     receiver = f"""
         from concurrent.futures import ThreadPoolExecutor

@@ -117,7 +117,7 @@ def test_behind_a_firewall_or_a_proxy_the_listing_counts(bench: Bench, given: li
     assert (bench.keeper.records, bench.keeper.error) == ({Record("A", A), Record("A", B)}, "")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("domains", [1, 4])
 @pytest.mark.parametrize("state", [{}, {"given": None}, {"given": []}, {"error": ProviderError("down")}])
 def test_five_machines_stay_within_the_daily_limit_of_desec(bench: Bench, domains: int, state: dict[str, Any]) -> None:
