@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from litefs_django._litefs.system import supervised
 from tests.support.backups import add_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
@@ -60,7 +58,6 @@ def paused_in(function: str, node: Node, command: str, variables: dict[str, str]
             process.kill()
 
 
-@pytest.mark.exhaustive
 def test_lost_migration_and_restore(start_cluster: MakeCluster, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/store"
     earlier = start_cluster(1, directory=tmp_path / "earlier", election="static", BACKUP=url).primary

@@ -44,7 +44,6 @@ def test_the_server_of_a_replica_hangs(start_cluster: MakeCluster) -> None:
     wait_until_healthy(first)
 
 
-@pytest.mark.exhaustive
 def test_only_the_primary_reaches_its_server(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(server="gunicorn", witnesses=1)
     old, new = cluster.primary, cluster.replica

@@ -46,7 +46,6 @@ def test_state(start_cluster: MakeCluster, tmp_path: Path, election: str) -> Non
     assert shown == ([primary.name] if election == "raft" else [])
 
 
-@pytest.mark.exhaustive
 def test_outage(start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = start_cluster(1, election="static", BACKUP=f"file://{tmp_path}/backup").primary
     wait_until_tested(primary)

@@ -30,7 +30,7 @@ class Config(AppConfig):
 }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_queries_at_import_and_in_ready(start_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = start_cluster(2, election="static", server="gunicorn")
     primary, replica = cluster.nodes

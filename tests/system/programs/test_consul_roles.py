@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-import pytest
-
 from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.supervisor.watches.fence import read_holder
 from tests.support.applications import IDLE, python
@@ -13,7 +11,6 @@ from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster
 
 
-@pytest.mark.exhaustive
 def test_migrations_and_commands_follow_the_role(make_cluster: MakeCluster) -> None:
     """A replica becomes the primary while it waits for migrations."""
     cluster = make_cluster(2, election="consul", STOP_TIMEOUT=10)
