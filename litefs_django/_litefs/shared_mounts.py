@@ -21,6 +21,7 @@ LIBRARY = "fuse3"  # for ctypes.util.find_library()
 
 _SEAL_OPTIONS = {b"ro", b"nosuid", b"nodev", b"noexec"}
 _LAST_CHANGE = "directories_changed"  # in RUN_PATH; its mtime is a time.monotonic_ns()
+_BACKLOG = "directories_backlog"  # in RUN_PATH; a symbolic link to a TXID, which all users can read in one call
 
 # The last probe that timed out, by process. Checks share it, because each would leave a blocked thread.
 _hanging: dict[tuple[int, Path], Future[os.statvfs_result]] = {}
@@ -101,6 +102,26 @@ def record_change(run_path: Path) -> None:
     except FileNotFoundError:
         path.touch()
         os.utime(path, ns=(now, now))
+
+
+def record_backlog(run_path: Path, txid: int) -> None:
+    """Record that the mounts show a transaction that this node's database lacks; 0 if they do not. Raise OSError."""
+    path = run_path / _BACKLOG
+    if not txid:
+        path.unlink(missing_ok=True)
+        return
+    new = path.with_suffix(".new")
+    new.unlink(missing_ok=True)
+    new.symlink_to(str(txid))
+    new.rename(path)
+
+
+def backlog_txid(run_path: Path) -> int:
+    """Return the last value of `record_backlog`."""
+    try:
+        return int(os.readlink(f"{run_path}/{_BACKLOG}"))
+    except OSError:
+        return 0
 
 
 def has_changed_since(run_path: Path, moment: float) -> bool:

@@ -78,7 +78,9 @@ def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], dat
     from litefs_django.forwarding import function_caller  # a primary never needs its memory
 
     encoded = base64.b64encode(data).decode()
-    return Outcome(*function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}))
+    return Outcome(
+        *function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}, catches_up=False)
+    )
 
 
 def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> Outcome:

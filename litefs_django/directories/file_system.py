@@ -17,7 +17,7 @@ import mfusepy
 
 from litefs_django import conf
 from litefs_django.db.handed_out.upload_names import DELETED, marker
-from litefs_django.directories import callers, replica
+from litefs_django.directories import callers
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.namespace import Namespace, is_within
 from litefs_django.directories.open_file import OpenFile
@@ -100,8 +100,9 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
 
     def _find_mark(self, mark: str) -> Entry | None:
         """If the mark is for the caller's last removal, the entry has that removal's time, for SharedStorage."""
-        replica.catch_up()
-        if not self._store.query(lambda tree: tree.has_mark(mark)):
+        path = f"/{mark}"
+        self._store.catch_up(path)
+        if not self._store.query(lambda tree: tree.has_mark(mark), path):
             return None
         own_mark, removed_at = self._removers.get(_thread(), ("", 0))
         return Entry(stat.S_IFREG, 0, removed_at if own_mark == mark else 0, 0, None)
@@ -128,7 +129,8 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
         del self._listed[number]
 
     def mkdir(self, path: str, mode: int) -> None:
-        self._store.change("make_directory", _checked_new(path), stat.S_IMODE(mode))
+        path = _checked_new(path)
+        self._store.change("make_directory", path, stat.S_IMODE(mode), paths=[path])
 
     def rmdir(self, path: str) -> None:
         self._names.remove_directory(path)

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from litefs_django.directories import replica
 from litefs_django.directories.open_file import OpenFile
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, as_error, split
@@ -29,7 +28,7 @@ class Namespace:
     def find(self, path: str, thread: int) -> Entry | None:
         entry = self._find_here(path, thread)
         # A replica can have a row before the file that it names.
-        if entry is None and replica.catch_up():
+        if entry is None and self._store.catch_up(path):
             entry = self._find_here(path, thread)
         return entry
 
@@ -71,7 +70,7 @@ class Namespace:
     def open(self, path: str, thread: int, flags: int, mode: int | None = None) -> OpenFile:
         """With a `mode`, create the file if it is missing. Other nodes see a new file once it is saved."""
         if flags & os.O_ACCMODE != os.O_RDONLY and mode is None:
-            replica.catch_up()
+            self._store.catch_up(path)
         with self._changed:
             entry, file = self._resolve(path, None)
             if entry is not None and entry.is_directory:
@@ -115,9 +114,9 @@ class Namespace:
         return None if file is None or file.error else file
 
     def children(self, path: str) -> dict[str, int]:
-        replica.catch_up()
+        self._store.catch_up(path)
         unsaved = self._unsaved_children(path)  # first, because they may be saved at any time
-        return self._store.query(lambda tree: tree.children(path)) | unsaved
+        return self._store.query(lambda tree: tree.children(path), path) | unsaved
 
     def _unsaved_children(self, path: str) -> dict[str, int]:
         files = {each: file for each, file in self._open.copy().items() if file.is_changed and not file.error}
@@ -126,13 +125,13 @@ class Namespace:
     def remove_file(self, path: str) -> None:
         with self._locked(path) as files:
             if self._is_stored(path, files):
-                self._store.change("remove", path, False)
+                self._store.change("remove", path, False, paths=[path])
             self._move(files, {path: None})
 
     def remove_directory(self, path: str) -> None:
         if self._unsaved_children(path):
             raise as_error(errno.ENOTEMPTY)
-        self._store.change("remove", path, True)
+        self._store.change("remove", path, True, paths=[path])
 
     def rename(self, old: str, new: str) -> None:
         if self._unsaved_children(new):
@@ -141,10 +140,10 @@ class Namespace:
             if not self._is_stored(old, files):
                 files[old].replaces = None
             elif self._is_being_filled(old, files):  # other nodes keep the content of `new` until it is saved
-                self._store.change("remove", old, False)
+                self._store.change("remove", old, False, paths=[old])
                 files[old].replaces = None
             else:
-                self._store.change("rename", old, new)
+                self._store.change("rename", old, new, paths=[old, new])
             moved = {path: new + path.removeprefix(old) for path in files if is_within(path, old)}
             self._move(files, {**dict.fromkeys(files), **moved})
 
@@ -152,7 +151,7 @@ class Namespace:
         file = self.find_open(path)
         with file.lock if file else ExitStack():
             if file is None or not file.is_changed:
-                self._store.change("set_attributes", path, permissions, modified)
+                self._store.change("set_attributes", path, permissions, modified, paths=[path])
             if file is not None:
                 file.set_attributes(permissions, modified)
 

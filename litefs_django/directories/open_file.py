@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import IO
 
 from litefs_django import conf
-from litefs_django.directories import calls, replica
+from litefs_django.directories import calls
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error
 
@@ -119,7 +119,7 @@ class OpenFile:
         start = self._appended_at
         assert old is not None
         assert start is not None
-        replica.catch_up()
+        self._store.catch_up(path)
         newest = self._store.find(path)
         if newest is None or newest.is_directory:
             raise as_error(errno.ESTALE)

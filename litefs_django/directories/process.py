@@ -59,6 +59,8 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
     for number in ending:
         signal.signal(number, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_BLOCK, ending)
+    replica.backlog.publish = _publish_backlog
+    replica.backlog.clear()  # of a process that has died
     sweeper = _Sweeper()
     _start(sweeper.run)
     for mount in mounts:
@@ -68,6 +70,11 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
         with suppress(OSError):  # litefs_run tries again
             shared_mounts.unmount(mount.path)
     os._exit(0)
+
+
+def _publish_backlog(txid: int) -> None:
+    with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
+        shared_mounts.record_backlog(conf.get_settings().run_path, txid)
 
 
 def _start(work: Callable[[], None]) -> None:
@@ -123,7 +130,7 @@ def _bring_along(mount: Mount, store: Store) -> bool:
         fingerprint = copying.fingerprint(local).encode()
         if os.path.exists(record) and record.read_bytes() == fingerprint:
             return True
-        replica.catch_up()
+        store.catch_up("")
         brought = copying.bring_along(store, local)
         problems = brought.failures | dict.fromkeys(brought.conflicts, "a different file has this name")
         if not problems:

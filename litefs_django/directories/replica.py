@@ -1,9 +1,17 @@
-"""Waits until this node's copy of the shared directories has the primary's changes."""
+"""Gives this node the primary's changes: it waits a moment for replication, and then reads from the primary.
+
+LiteFS applies nothing while any read on this node blocks it. That may be the transaction of the very view that uses
+the file, so a longer wait would only end with a timeout.
+
+A *key* is a directory's name with a path, like "media/avatars/a.png", or the id of a content.
+"""
 
 from __future__ import annotations
 
 import math
+import threading
 import time
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -13,12 +21,62 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.directories import primary_tree
 from litefs_django.directories.database import NAME
 
 # Seconds.
+_PATIENCE = 0.25  # for replication, before the primary is asked
+_ASK_INTERVAL = 1.0  # after the primary's server has not answered
 _ANSWER_TIMEOUT = 1.0
 _CATCH_UP_TIMEOUT = 5.0
 _PAUSE_AFTER_TIMEOUT = 10.0
+
+_MAX_KEYS = 1000  # visitors can ask for any number of missing names
+
+
+class Backlog:
+    """The keys for which this node's copy is too old, until it has the transaction `txid`.
+
+    A key includes all paths below it. `publish` gets each new `txid`, which is 0 without any keys.
+    """
+
+    def __init__(self) -> None:
+        self.publish: Callable[[int], None] = lambda txid: None
+        self.stalled_at: int | None = None  # this node's TXID when the last key was added
+        self._txid = 0
+        self._keys: set[str] = set()
+        self._lock = threading.RLock()
+
+    def add(self, keys: Iterable[str], txid: int, own_txid: int) -> None:
+        with self._lock:
+            for key in keys:
+                directory, _, _ = key.partition("/")
+                self._keys.add(key if len(self._keys) < _MAX_KEYS else directory)
+            self.stalled_at = own_txid
+            if txid > self._txid:
+                self._txid = txid
+                self.publish(txid)
+
+    def has(self, key: str) -> bool:
+        if not self._keys:
+            return False
+        own_txid = math.inf if node.is_primary() else _own_txid()
+        with self._lock:
+            if own_txid >= self._txid:
+                self.clear()
+            while key and key not in self._keys:
+                key, _, _ = key.rpartition("/")
+        return bool(key)
+
+    def clear(self) -> None:
+        with self._lock:
+            self._keys.clear()
+            self.stalled_at = None
+            self._txid = 0
+            self.publish(0)
+
+
+backlog = Backlog()
 
 
 class _Timeouts:
@@ -27,8 +85,8 @@ class _Timeouts:
     last = (-math.inf, "")
 
 
-def catch_up() -> bool:
-    """Wait for the changes that the primary has now. Return True if this node may have got any."""
+def catch_up(key: str) -> bool:
+    """Let this node show what the primary has now for this key. Return True if that may have changed anything."""
     primary = node.primary()
     if primary is None or primary not in conf.get_settings().cluster.others:
         return False
@@ -37,26 +95,41 @@ def catch_up() -> bool:
         return False
     with suppress(LiteFSApiError):  # reads must work without a primary
         position = _peers().client(primary.name, _ANSWER_TIMEOUT).positions().get(NAME)
-        if position is None or wait_for(position.txid, _CATCH_UP_TIMEOUT):
+        if position is None or show(position.txid, [key], _CATCH_UP_TIMEOUT):
             return True
     _Timeouts.last = (time.monotonic(), primary.name)
     return True
 
 
-def wait_for(txid: int, timeout: float) -> bool:
-    """Return True once this node has the transaction, or is the primary; False after `timeout` seconds."""
-    settings = conf.get_settings()
-    mount = LiteFSMount(settings.mount_path, settings.run_path)
-    deadline = time.monotonic() + timeout
+def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
+    """Return True once this node has the transaction, or reads the keys from the primary; False after `timeout` s."""
+    began = time.monotonic()
+    ask_at = began + _PATIENCE
+    # One file takes several calls, and only the first one has to find out that LiteFS is blocked.
+    if backlog.stalled_at is not None and backlog.stalled_at == _own_txid():
+        ask_at = began
     while not node.is_primary():
-        with suppress(MountError):  # LiteFS restarts
-            position = mount.position(NAME)
-            if position is not None and position.txid >= txid:
+        own_txid = _own_txid()
+        if own_txid >= txid:
+            break
+        if time.monotonic() >= ask_at:
+            if primary_tree.is_answering():
+                backlog.add(keys, txid, own_txid)
                 break
-        if time.monotonic() > deadline:
+            ask_at = time.monotonic() + _ASK_INTERVAL
+        elif time.monotonic() > began + timeout:
             return False
         time.sleep(node.PAUSE)
     return True
+
+
+def _own_txid() -> int:
+    settings = conf.get_settings()
+    try:
+        position = LiteFSMount(settings.mount_path, settings.run_path).position(NAME)
+    except MountError:  # LiteFS restarts
+        return 0
+    return 0 if position is None else position.txid
 
 
 @cache

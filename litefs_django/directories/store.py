@@ -8,7 +8,7 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import IO, Any, TypeVar
 
@@ -19,6 +19,7 @@ from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import MountError
 from litefs_django.directories import calls, database, replica
 from litefs_django.directories.database import CHUNK_SIZE
+from litefs_django.directories.primary_tree import NoAnswer, PrimaryTree
 from litefs_django.directories.tree import Entry, Tree, as_error
 
 logger = logging.getLogger("litefs_django.directories")
@@ -28,7 +29,7 @@ T = TypeVar("T")
 MAX_FILE_SIZE = 1 << 30  # bytes
 PART_SIZE = 8 * CHUNK_SIZE  # bytes in one transaction; other files are stored in between
 _SENT_PART_SIZE = 2 * CHUNK_SIZE  # a call to the primary needs several copies of its data
-_READ_TIMEOUT = 5.0  # seconds for LiteFS to restart
+_READ_TIMEOUT = 5.0  # seconds for LiteFS to restart, or for the primary to answer
 _PAUSE = 0.05
 
 # Each connection and each part takes memory.
@@ -44,8 +45,34 @@ class Store:
         self.name = name
         self._on_outcome = on_outcome
 
-    def query(self, read: Callable[[Tree], T]) -> T:
-        """Return the result of a function that reads this node's copy."""
+    def catch_up(self, path: str) -> bool:
+        """Show what the primary has now at and below this path. Return True if that may have changed anything."""
+        return self._catch_up(self._key(path))
+
+    def _catch_up(self, key: str) -> bool:
+        return database.is_on_litefs() and replica.catch_up(key)
+
+    def _key(self, path: str) -> str:
+        return f"{self.name}{path}"
+
+    def query(self, read: Callable[[Tree], T], path: str = "") -> T:
+        """Return the result of a function that reads this path."""
+        return self._query_newest(read, self._key(path))
+
+    def _query_newest(self, read: Callable[[Tree], T], key: str) -> T:
+        """Read the primary's copy while this node's is known to be too old for the key."""
+        deadline = time.monotonic() + _READ_TIMEOUT
+        while replica.backlog.has(key):
+            try:
+                return read(PrimaryTree(self.name))
+            except NoAnswer as error:
+                if time.monotonic() > deadline:  # reads must work without a primary
+                    logger.warning("the shared directories lack the newest changes on this node: %s", error)
+                    replica.backlog.clear()
+                time.sleep(_PAUSE)
+        return self._query_here(read)
+
+    def _query_here(self, read: Callable[[Tree], T]) -> T:
         deadline = time.monotonic() + _READ_TIMEOUT
         while True:
             try:
@@ -67,19 +94,29 @@ class Store:
         return read(Tree(None, self.name))
 
     def find(self, path: str) -> Entry | None:
-        return self.query(lambda tree: tree.find(path))
+        return self.query(lambda tree: tree.find(path), path)
 
     def read(self, entry: Entry, offset: int, size: int) -> bytes:
-        return self.query(lambda tree: tree.read(entry, offset, size))
+        def read(tree: Tree) -> bytes:
+            return tree.read(entry, offset, size)
+
+        key = entry.content or ""
+        try:
+            return self._query_newest(read, key)
+        except OSError as error:
+            # The entry may have come from the primary, before its content.
+            if error.errno != errno.ESTALE or not self._catch_up(key):
+                raise
+        return self._query_newest(read, key)
 
     def copy(self, entry: Entry, target: IO[bytes]) -> None:
         for offset in range(0, entry.size, PART_SIZE):
             target.write(self.read(entry, offset, PART_SIZE))
         target.flush()
 
-    def change(self, name: str, *arguments: Any) -> None:
-        """Call a method of `Changes`. Return when the change is saved, and this node shows it."""
-        self._announce(self._call(name, arguments))
+    def change(self, name: str, *arguments: Any, paths: Sequence[str] = ("",)) -> None:
+        """Call a method of `Changes` that changes these paths. Return when that is saved, and this node shows it."""
+        self._announce(self._call(name, arguments), paths)
 
     def save(self, path: str, source: int, entry: Entry, replaces: str | None, mark: str = "") -> Entry:
         """Store the first `entry.size` bytes of the file with this descriptor. `Changes.store` explains the rest."""
@@ -103,7 +140,7 @@ class Store:
                 with suppress(OSError):
                     self._call("abandon", [content])
             raise
-        self._announce(outcome)
+        self._announce(outcome, [path])
         return entry._replace(content=content)
 
     def sweep(self) -> None:
@@ -119,12 +156,14 @@ class Store:
         self._on_outcome(outcome)
         return outcome
 
-    def _announce(self, outcome: calls.Outcome) -> None:
+    def _announce(self, outcome: calls.Outcome, paths: Sequence[str]) -> None:
         if not database.is_on_litefs():
             return
         settings = conf.get_settings()
-        if not replica.wait_for(outcome.txid, settings.forwarding_timeout):
-            logger.warning("a change of the shared directory %r is saved, but has not reached this node", self.name)
+        if not replica.show(outcome.txid, map(self._key, paths), settings.forwarding_timeout):
+            logger.error("a change of the shared directory %r is saved, but has not reached this node", self.name)
+            # The caller would go on with a file that it cannot find, or with the old content.
+            raise as_error(errno.EIO)
         with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
             shared_mounts.record_change(settings.run_path)
 

@@ -1,7 +1,7 @@
 """Reads a shared directory from its database, which is several times faster than through the mount.
 
 If the database lacks a file, the mount decides: it also has the files that are being written, and waits for those
-that have not reached this node yet.
+that have not reached this node yet. While it reads any of them from the primary, it decides about all files.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 
 from litefs_django import conf, current_request
+from litefs_django._litefs import shared_mounts
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, Tree
@@ -38,8 +39,9 @@ def find(path: str) -> SharedFile | None:
     """`path` is absolute and normalized."""
     if not apps.ready or not conf.is_enabled():
         return None
-    for name, root in conf.get_settings().shared_directories:
-        if path.startswith(f"{root}/"):
+    settings = conf.get_settings()
+    for name, root in settings.shared_directories:
+        if path.startswith(f"{root}/") and not shared_mounts.backlog_txid(settings.run_path):
             store = Store(name)
             relative = path.removeprefix(os.fspath(root))
             # Async code may use a disk, but no database. A name may also not be UTF-8.

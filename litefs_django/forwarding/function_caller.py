@@ -16,6 +16,7 @@ from django.http.response import HttpResponseBase
 from litefs_django import conf, node
 from litefs_django._litefs import overload
 from litefs_django._litefs.config.conflicts import forwarding_problems
+from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
 from litefs_django.forwarding import function_calls, other_databases, read_your_writes
 from litefs_django.forwarding.flow import handle
@@ -23,8 +24,11 @@ from litefs_django.forwarding.flow_runner import run_steps
 from litefs_django.forwarding.transport import ConnectionLost, PrimaryResponse, close_resources
 
 
-def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return the result of the function, or raise its exception. Raise OperationalError if there is neither."""
+def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_up: bool = True) -> Any:
+    """Return the result of the function, or raise its exception. Raise OperationalError if there is neither.
+
+    With `catches_up`, wait a moment until this node has what the function has written.
+    """
     settings = conf.get_settings()
     if problems := forwarding_problems(settings):
         raise ImproperlyConfigured("\n".join(map(str, problems)))
@@ -37,9 +41,10 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         body = _read(name, response)
     finally:
         close_resources(response)
-    # Like a browser, the caller then reads what it has written.
-    request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
-    run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
+    # Like a browser, the caller then reads what it has written. Its own unfinished query would block that.
+    if catches_up and not is_caller_reading():
+        request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
+        run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
     # If the function has run in this process, the response has its original exception.
     error = getattr(response, "error", None)
     if error is not None:

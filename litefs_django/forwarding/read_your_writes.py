@@ -118,6 +118,7 @@ class PositionCookie:
                 yield Sleep(node.PAUSE)
                 current = yield from self._current_txid(alias)
             if current is not None:
+                current = max(current, self._backlog_txid(alias))
                 # A database that this request has not used keeps its position, unless that is stale.
                 positions[alias] = current if alias in seen else min(current, txid)
         if history := node.history():
@@ -133,6 +134,10 @@ class PositionCookie:
         settings = self._settings
         is_changed = settings.shared_directories and shared_mounts.has_changed_since(settings.run_path, self._began)
         return [DIRECTORIES_DATABASE.alias] if is_changed else []
+
+    def _backlog_txid(self, alias: str) -> int:
+        """The shared directories may show a change that this node's LiteFS has not applied."""
+        return shared_mounts.backlog_txid(self._settings.run_path) if alias == DIRECTORIES_DATABASE.alias else 0
 
     def _set_cookie(self, response: HttpResponseBase, value: str) -> None:
         same_site = django_settings.SESSION_COOKIE_SAMESITE

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs import shared_mounts
 from litefs_django.directories.database import NAME
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
 from tests.support.cluster import Cluster
@@ -75,13 +76,40 @@ def test_a_visitor_sees_their_own_change_on_a_node_that_lags(nodes: Cluster) -> 
 @pytest.mark.slow
 def test_a_replica_catches_up_before_it_denies_a_name(nodes: Cluster) -> None:
     (behind,) = nodes.others(nodes.primary, nodes.standby)
-    with ThreadPoolExecutor() as threads:
-        with lagging(behind):
-            (nodes.primary.media / "a.txt").write_text("new")
-            reading = threads.submit((behind.media / "a.txt").read_text)
-            with pytest.raises(TimeoutError):
-                reading.result(0.5)
-        assert reading.result() == "new"
+    with lagging(behind):
+        (nodes.primary.media / "a.txt").write_text("new")
+        assert (behind.media / "a.txt").read_text() == "new"
+
+
+def test_a_replica_shows_its_changes_while_a_read_blocks_replication(nodes: Cluster) -> None:
+    """That read may be the transaction of the view that makes the changes."""
+    (behind,) = nodes.others(nodes.primary, nodes.standby)
+    media = behind.media
+    content = os.urandom(300_000)
+    for directory in ("current", "next"):
+        (media / directory).mkdir()
+        (media / directory / "a").write_text(directory)
+    (media / "deleted").write_text("old")
+    nodes.wait_equal(NAME)
+    visitor = Visitor()
+    with lagging(behind):
+        position = behind.position(NAME)
+        (media / "deleted").unlink()
+        assert Visitor().get(behind, "/disk/count/?name=deleted").text == "0", "the storage reads without the mount"
+        (media / "new").write_bytes(content)
+        assert (media / "new").read_bytes() == content
+        (media / "current").rename(media / "last")
+        (media / "next").rename(media / "current")
+        assert (media / "current/a").read_text() == "next"
+        for node in (behind, nodes.primary, behind):
+            with (node.media / "log").open("a") as file:
+                file.write(f"{node.name} ")
+        assert sorted(os.listdir(media)) == ["current", "last", "log", "new"]
+        assert visitor.get(behind, "/disk/note/new?text=newer").text == behind.name
+        assert visitor.get(behind, "/disk/note/other?text=1").text == nodes.primary.name, "the cookie has the change"
+        assert behind.position(NAME) == position
+    assert seen(nodes, "log") == [f"{behind.name} {nodes.primary.name} {behind.name} ".encode()] * 3
+    assert shared_mounts.backlog_txid(behind.settings.run_path) == 0
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from pytest_django import DjangoDbBlocker
 
 from litefs_django._litefs import shared_mounts
 from litefs_django.deploy.node_settings import MEDIA
-from litefs_django.directories import database, replica
+from litefs_django.directories import database
 from litefs_django.directories.store import Store
 from tests.support.machine import libfuse_problem
 from tests.support.requirements import require
@@ -18,7 +18,6 @@ from tests.support.requirements import require
 @pytest.fixture
 def store(tmp_path: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     """An empty shared directory in a plain database file, without a mount."""
-    monkeypatch.setattr(replica, "catch_up", lambda: False)
     monkeypatch.setattr("litefs_django.conf.get_settings", lambda: SimpleNamespace(data_path=tmp_path))
     with django_db_blocker.unblock(), database.plain_file(tmp_path / database.NAME):
         store = Store(MEDIA)
