@@ -7,10 +7,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from django.conf import settings
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.db.models import F
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
@@ -183,11 +184,22 @@ def _file_in_transaction(seconds: float) -> None:
     os.stat(os.path.join(settings.MEDIA_ROOT, "photo"))
 
 
+@transaction.atomic
+def _thread_in_transaction(seconds: float) -> None:
+    """Another thread reads, while this one keeps its lock."""
+    Tag.objects.exists()
+    time.sleep(seconds)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(Counter.objects.exists).result()
+        thread.submit(connections.close_all)
+
+
 READS: dict[str, Callable[[float], None]] = {
     "autocommit": _slow_query,
     "atomic": _two_queries,
     "iterator": _query_in_loop,
     "file": _file_in_transaction,
+    "thread": _thread_in_transaction,
 }
 
 urlpatterns = [

@@ -45,10 +45,10 @@ class Node:
         self.reads = Mock(is_reading=lambda: False)
         self.room = Room(self.node_file, ReadersFile(run_path), self.reads)
 
-    def waits(self, monkeypatch: pytest.MonkeyPatch) -> bool:
+    def waits(self, monkeypatch: pytest.MonkeyPatch, *, is_transaction: bool = False) -> bool:
         monkeypatch.setattr(making_room, "time", Mock(monotonic=lambda: 0, sleep=Mock(side_effect=InterruptedError)))
         try:
-            self.room.wait()
+            self.room.wait(is_transaction=is_transaction)
         except InterruptedError:
             return True
         return False
@@ -62,6 +62,18 @@ def test_reads_wait_at_once_if_writes_do(tmp_path: Path, monkeypatch: pytest.Mon
     assert node.waits(monkeypatch)
     node.reads.is_reading = lambda: True
     assert not node.waits(monkeypatch), "it would wait for itself"
+
+
+def test_transactions_wait_first_after_a_long_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A running transaction may wait for a single query, of a thread or of a request to its own site."""
+    node = Node(tmp_path)
+    node.node_file.waiting_since = lambda: boottime_ns() - 4_200_000_000
+    assert not node.waits(monkeypatch, is_transaction=True)
+    node.file.report_futile_pause(0)
+    assert node.waits(monkeypatch, is_transaction=True)
+    assert not node.waits(monkeypatch)
+    node.file.report_futile_pause(60)
+    assert not node.waits(monkeypatch, is_transaction=True), "nobody waits for a long read"
 
 
 def test_reads_wait_only_while_litefs_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.contrib.auth.models import Group
@@ -108,3 +109,19 @@ def test_other_responses(response: HttpResponse, message: str, monkeypatch: pyte
     monkeypatch.setattr("litefs_django.node.primary", lambda: None)
     with pytest.raises(Exception, match=message):
         function_caller._read("f", response)
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+def test_a_caller_does_not_wait_for_what_its_own_query_blocks(
+    monkeypatch: pytest.MonkeyPatch, is_reading: bool
+) -> None:
+    """The primary is faked, because only the time would show this on real nodes."""
+    response = HttpResponse('{"result": 1}', content_type=function_calls.CONTENT_TYPE)
+    cookie = Mock()
+    monkeypatch.setattr(function_caller, "forwarding_problems", lambda settings: [])
+    monkeypatch.setattr("litefs_django.forwarding.other_databases.track_commits", lambda: None)
+    monkeypatch.setattr(function_caller, "run_steps", lambda steps, respond: response)
+    monkeypatch.setattr(function_caller, "is_caller_reading", lambda: is_reading)
+    monkeypatch.setattr("litefs_django.forwarding.read_your_writes.PositionCookie", cookie)
+    assert function_caller.call("f", [], {}) == 1
+    assert cookie.called is not is_reading

@@ -227,7 +227,7 @@ class ConnectionGuards(sqlite3.Connection):
         """Prepare for a statement that may begin a transaction."""
         begins_by_reading = not self.is_writable or kind in _DEFERRED_BEGINS
         if begins_by_reading and self.room.is_needed():
-            self._make_room()
+            self._make_room(is_transaction=True)
         if not self.is_writable:
             # The transaction takes a lock of its own, and LiteFS may need that of the process before it ends.
             self.read_lock.release()
@@ -258,9 +258,9 @@ class ConnectionGuards(sqlite3.Connection):
             # replicas show it. The renewal serves as a timer, so that few reads pay for this check.
             self.transaction.wal_index.try_to_repair()
 
-    def _make_room(self) -> None:
+    def _make_room(self, *, is_transaction: bool = False) -> None:
         self.read_lock.release()
-        self.room.wait()
+        self.room.wait(is_transaction=is_transaction)
 
     def raise_if_replaced(self) -> None:
         """Raise the error of a stale connection if LiteFS may have replaced or deleted what SQLite has cached.

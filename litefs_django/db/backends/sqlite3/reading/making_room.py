@@ -39,6 +39,15 @@ def is_pause(waited: float, since_futile: float) -> bool:
     return elapsed > 0 and _PATIENCE <= elapsed % _CYCLE < _PATIENCE + _LONG_PAUSE
 
 
+def is_pause_of_transactions(waited: float, since_futile: float) -> bool:
+    """Return True if new transactions wait now, ahead of the long pause that follows a long read.
+
+    The last pause may itself have made that read long: a transaction can wait for a query of a thread, or of a request
+    to its own site. Such transactions end only while single queries still run.
+    """
+    return 0 < since_futile < min(waited, _PATIENCE)
+
+
 class Room:
     """Decides when the new reads of one connection wait for LiteFS."""
 
@@ -51,19 +60,19 @@ class Room:
         """True if LiteFS needs its lock. The process must not keep its read lock then. Each read calls this."""
         return self._node_file.waiting_since() > NOT_WAITING or self._readers_file.is_lock_wanted()
 
-    def wait(self) -> None:
+    def wait(self, *, is_transaction: bool = False) -> None:
         """Wait during a pause. Call this before a read that would take SQLite's read lock."""
         # A read inside of another one would wait for itself.
-        if not self._is_pause() or self._reads.is_reading() or is_caller_reading():
+        if not self._is_pause(is_transaction) or self._reads.is_reading() or is_caller_reading():
             return
         # The next pause may begin before this thread has seen the end of this one.
         deadline = time.monotonic() + _URGENT_PAUSE
         sleep = _FIRST_SLEEP
-        while self._is_pause() and time.monotonic() < deadline:
+        while self._is_pause(is_transaction) and time.monotonic() < deadline:
             time.sleep(sleep)
             sleep = min(1.1 * sleep, _LAST_SLEEP)
 
-    def _is_pause(self) -> bool:
+    def _is_pause(self, is_transaction: bool) -> bool:
         readers_file = self._readers_file
         if readers_file.is_lock_wanted():
             return True
@@ -74,7 +83,9 @@ class Room:
         urgent_since = readers_file.urgent_since
         if urgent_since and (now - max(since, urgent_since)) / 1e9 < _URGENT_PAUSE:
             return True
-        return is_pause((now - since) / 1e9, (now - readers_file.futile_until) / 1e9)
+        waited = (now - since) / 1e9
+        since_futile = (now - readers_file.futile_until) / 1e9
+        return is_pause(waited, since_futile) or (is_transaction and is_pause_of_transactions(waited, since_futile))
 
 
 class FilesRoom(Room):
@@ -83,9 +94,9 @@ class FilesRoom(Room):
     A view can use a file inside `atomic()`. The pause waits for that view, so the file must not wait for its end.
     """
 
-    def _is_pause(self) -> bool:
+    def _is_pause(self, is_transaction: bool) -> bool:
         waited = (boottime_ns() - self._node_file.waiting_since()) / 1e9
-        return waited % _FILES_CYCLE < _FILES_PAUSE and super()._is_pause()
+        return waited % _FILES_CYCLE < _FILES_PAUSE and super()._is_pause(is_transaction)
 
 
 def is_caller_reading() -> bool:
