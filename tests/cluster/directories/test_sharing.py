@@ -81,6 +81,7 @@ def test_a_replica_catches_up_before_it_denies_a_name(nodes: Cluster) -> None:
         assert (behind.media / "a.txt").read_text() == "new"
 
 
+@pytest.mark.slow
 def test_a_replica_shows_its_changes_while_a_read_blocks_replication(nodes: Cluster) -> None:
     """That read may be the transaction of the view that makes the changes."""
     (behind,) = nodes.others(nodes.primary, nodes.standby)
