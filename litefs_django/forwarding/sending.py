@@ -15,7 +15,7 @@ from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.tunnel_socket import find_tunnel
 from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
+from litefs_django.forwarding import envelope, error_pages, holds, read_or_write, signing
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger, warn_rarely
@@ -186,8 +186,10 @@ class Forwarder:
             )
             return None
         signer = signing.get_signer(self.settings.secrets)
-        # Only a signed refusal shows that nothing was done. A view or a proxy may send the same status.
-        if response.refusal is None or not signer.is_refusal(response.refusal, hop):
+        if holds.is_hold(response.hold, hop, primary.url):
+            self.wait.extend(holds.time_left(self.original.request.META.get("HTTP_X_REQUEST_START", "")))
+        # Otherwise, only a signed refusal shows that nothing was done. A view or a proxy may send the same status.
+        elif response.refusal is None or not signer.is_refusal(response.refusal, hop):
             metrics.observe_duration(metrics.forwarded_requests, began, "answered")
             return response
         metrics.observe_duration(metrics.forwarded_requests, began, "refused")

@@ -10,6 +10,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, Tunnel
+from litefs_django.forwarding import holds
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.headers import Headers, response_headers
 from litefs_django.forwarding.signing import REFUSAL, SIDE_EFFECTS
@@ -79,12 +80,13 @@ class OutgoingRequest:
 class PrimaryResponse(StreamingHttpResponse):
     """Streams the primary's response, with all headers, even repeated ones.
 
-    `refusal` and `side_effects` are the values of the headers REFUSAL and SIDE_EFFECTS, which the client does not get.
+    `refusal`, `side_effects` and `hold` are the values of this package's headers, which the client does not get.
     """
 
     def __init__(self, body: Iterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]) -> None:
         self.refusal = next((value for name, value in headers if name.lower() == REFUSAL.lower()), None)
         self.side_effects = next((value for name, value in headers if name.lower() == SIDE_EFFECTS.lower()), "")
+        self.hold = next((value for name, value in headers if name.lower() == holds.HEADER.lower()), None)
         self.received = response_headers(headers)
         self.body = body
         super().__init__(body, status=status, reason=reason, content_type="")

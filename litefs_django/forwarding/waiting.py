@@ -58,6 +58,7 @@ class Wait:
         self._is_call = is_call
         self._turn: turns.Turn | None = None
         self._deadline: float | None = None
+        self._is_extended = False
         self._next_pause = FIRST_PAUSE
 
     def start(self) -> None:
@@ -73,6 +74,15 @@ class Wait:
     @property
     def waited(self) -> float:
         return self.timeout - self.left
+
+    def extend(self, seconds: float) -> None:
+        """Let the request wait for at least this many further seconds. Only the first call counts."""
+        if self._deadline is None or self._is_extended:
+            return
+        self._is_extended = True
+        added = max(0.0, seconds - self.left)
+        self.timeout += added
+        self._deadline += added
 
     def exclude_time_since(self, began: float) -> None:
         """Exclude the time since `began` (time.monotonic()), in which a node processed the request."""

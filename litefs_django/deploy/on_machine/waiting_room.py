@@ -13,11 +13,10 @@ from pathlib import Path
 
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
+from litefs_django.forwarding import holds
 from litefs_django.forwarding.signing import HOP
 
 _MAX_WAITING = 1000  # requests
-# Seconds. A node that has forwarded a request must get the refusal within the default FORWARDING_TIMEOUT.
-_MAX_FORWARDED_WAIT = 15.0
 _MAX_BODY = 64 * 1024  # bytes; a larger request counts as a write, and its body stays in the socket
 _MAX_HEAD = 2 * 1024 * 1024
 _CHUNK = 64 * 1024
@@ -37,13 +36,16 @@ _BROKEN = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 @dataclass
 class _Request:
-    """A request from Caddy. `start` is what was read of it. If that `is_whole`, it can be sent more than once."""
+    """A request from Caddy. `start` is what was read of it. If that `is_whole`, it can be sent more than once.
+
+    `hop` is the signature of the node that has forwarded it, or "".
+    """
 
     source: asyncio.StreamReader
     target: asyncio.StreamWriter
     start: bytes
     is_whole: bool
-    max_wait: float
+    hop: str
     refusal: bytes = _REFUSAL
 
 
@@ -118,12 +120,12 @@ class WaitingRoom:
         visit.add_done_callback(self._visits.discard)
 
     async def _attend(self, connection: socket.socket, has_server: asyncio.Future[bool]) -> None:
-        began = time.monotonic()
+        deadline = time.monotonic() + MAX_WAIT
         source, target = await asyncio.open_unix_connection(sock=connection, limit=_MAX_HEAD)
         try:
             async with asyncio.timeout(MAX_WAIT):
                 request = await _read_request(source, target)
-            await self._respond(request, has_server, began + request.max_wait)
+            await self._respond(request, has_server, deadline)
         except _BROKEN:
             # The request is invalid, or one side has left. No response is possible.
             pass
@@ -132,6 +134,12 @@ class WaitingRoom:
 
     async def _respond(self, request: _Request, has_server: asyncio.Future[bool], deadline: float) -> None:
         """Send the response of a reader, else that of the next server, else a refusal."""
+        if request.hop:
+            # Its signature would expire here. The other node holds it, and sends it again.
+            header = f"\r\n{holds.HEADER}: {holds.receipt(request.hop)}".encode()
+            request.refusal = _REFUSAL.replace(_END_OF_HEAD, header + _END_OF_HEAD)
+            await _refuse(request)
+            return
         if request.is_whole:
             has_responded = await self._try_readers(request, has_server)
             if has_responded:
@@ -202,18 +210,18 @@ async def _read_request(source: asyncio.StreamReader, target: asyncio.StreamWrit
     request_line, *lines = head.removesuffix(_END_OF_HEAD).split(b"\r\n")
     headers = {}
     for line in lines:
-        name, _, value = line.lower().partition(b":")
-        headers[name] = value
+        name, _, value = line.partition(b":")
+        headers[name.lower()] = value.strip()
     if b"upgrade" not in headers:
         # Further requests on this connection would pass unseen.
         kept = [line for line in lines if not line.lower().startswith(b"connection:")]
         head = b"\r\n".join([request_line, *kept, b"Connection: close"]) + _END_OF_HEAD
-    max_wait = _MAX_FORWARDED_WAIT if _HOP_HEADER in headers else MAX_WAIT
+    hop = headers.get(_HOP_HEADER, b"").decode("latin-1")
     length = int(headers.get(b"content-length", b"0"))
     if length > _MAX_BODY or _STREAMING_HEADERS.intersection(headers):
-        return _Request(source, target, head, is_whole=False, max_wait=max_wait)
+        return _Request(source, target, head, is_whole=False, hop=hop)
     body = await source.readexactly(length)
-    return _Request(source, target, head + body, is_whole=True, max_wait=max_wait)
+    return _Request(source, target, head + body, is_whole=True, hop=hop)
 
 
 async def _exchange(request: _Request, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:

@@ -14,7 +14,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django._litefs.system import unix_socket
 from litefs_django._litefs.system.threads import run_in_thread
@@ -105,14 +104,8 @@ def test_refusals(room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch
     assert large.result() == (503, "10", b"Nothing was saved because the server was unavailable. Please try again.\n")
 
 
-def test_a_forwarded_write_is_refused_before_its_sender_gives_up(
-    room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """After a large migration, a replica's server starts long before the primary's."""
-    timeout = LiteFSSettings.__dataclass_fields__["forwarding_timeout"].default
-    assert isinstance(timeout, float)
-    assert timeout > waiting_room._MAX_FORWARDED_WAIT
-    monkeypatch.setattr(waiting_room, "_MAX_FORWARDED_WAIT", 0.1)
+def test_a_forwarded_write_returns_to_its_sender(room: WaitingRoom, send: Send) -> None:
+    """With real nodes: tests/cluster/forwarding/test_holds.py."""
     direct = send("/write", f"\r\n{HOP}: only text".encode())
     wait_until(lambda: room.waiting, "it waits")
     assert send("/write", headers={HOP: "signature"}).result()[0] == 503
