@@ -24,7 +24,7 @@ from litefs_django._litefs.system.node_file import boottime_ns
 from tests.support.endpoint import NotConnected
 from tests.support.machine import built_once
 from tests.support.traffic import Traffic
-from tests.support.visitor import TIMEOUT
+from tests.support.visitor import ACCEPT_JSON, TIMEOUT, Outcome, outcome_of
 
 REGISTERS = 3
 
@@ -35,7 +35,8 @@ _JUDGE = Path(__file__).with_name("porcupine")
 class Operation:
     """A transaction that reads a register, and may replace its value.
 
-    Times are nanoseconds of CLOCK_BOOTTIME. `outcome` is "ok", "failed" (no effect) or "unknown".
+    Times are nanoseconds of CLOCK_BOOTTIME. `outcome` is "ok", "saved" (written, but `read` is unknown), "failed"
+    (no effect) or "unknown".
     """
 
     register: str
@@ -75,11 +76,13 @@ class Registers:
         began = boottime_ns()
         unknown = "failed" if value is None else "unknown"
         try:
-            reply = node.fetch("POST", f"/register/?{query}", b"", timeout=TIMEOUT)
+            reply = node.fetch("POST", f"/register/?{query}", b"", ACCEPT_JSON, timeout=TIMEOUT)
         except (OSError, HTTPException) as error:
             outcome = "failed" if isinstance(error, NotConnected) else unknown
         else:
-            outcome = {200: "ok", 503: "failed"}.get(reply.status, unknown)
+            saved = "failed" if value is None else "saved"
+            outcomes = {Outcome.ACKNOWLEDGED: "ok", Outcome.SAVED: saved, Outcome.REFUSED: "failed"}
+            outcome = outcomes.get(outcome_of(reply), unknown)
             found = reply.json if outcome == "ok" else found
         done = Operation(register, client, began, boottime_ns(), outcome, found["value"], value, found["node"])
         self.operations.append(done)

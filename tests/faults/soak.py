@@ -36,6 +36,7 @@ from tests.support.disks import disk_problem
 from tests.support.machine import aborting_mounts_every, fuse_problem, libfuse_problem
 from tests.support.network import network_problem
 from tests.support.node import Node
+from tests.support.traffic import SENT_AGAIN
 
 SHOWN = 3  # findings of each kind in a round
 LINES = 40  # of each node's output with them
@@ -120,6 +121,8 @@ class Soak:
         settling = max(play.settling, default=math.nan)
         files = sum(use.version is not None for owner in play.file_owners for use in owner.uses)
         figures = f"{len(play.visits)} requests, {len(play.lost)} lost, {files} uses of files"
+        repeats = sum(line.count(SENT_AGAIN) for node, size in log_sizes.items() for line in _lines_after(node, size))
+        figures += f", {repeats} sent again"
         figures += f", settled after {settling:.1f} s"
         figures += f", longest pause {play.longest_pause:.1f} s"
         print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
@@ -135,8 +138,7 @@ class Soak:
         for _, alike in groupby(sorted(found.problems, key=_kind), key=_kind):
             print(*list(alike)[:SHOWN], sep="\n")
         for node, size in log_sizes.items():
-            lines = node.log.read_bytes()[size:].decode(errors="replace").splitlines()
-            print(f"--- {node.name}", *_distinct(lines)[:LINES], sep="\n", flush=True)
+            print(f"--- {node.name}", *_distinct(_lines_after(node, size))[:LINES], sep="\n", flush=True)
 
     def _keep_logs(self, found: PlannedRound) -> Path:
         prefix = f"soak-seed{found.plan.seed}-{found.name}-"
@@ -152,6 +154,10 @@ class Soak:
         for name, lines in records.items():
             (directory / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines))
         return directory
+
+
+def _lines_after(node: Node, size: int) -> list[str]:
+    return node.log.read_bytes()[size:].decode(errors="replace").splitlines()
 
 
 def _kind(finding: str) -> str:

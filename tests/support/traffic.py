@@ -24,6 +24,8 @@ from tests.support.visitor import Outcome, Visit, Visitor, now
 
 Step = Callable[[Visitor, Endpoint], Visit]
 
+SENT_AGAIN = "is sent again"  # in a node's log, for each repeat of a forwarded request
+
 _numbers = itertools.count(1)
 
 

@@ -15,6 +15,7 @@ from urllib.parse import urlencode, urlsplit
 from tests.support.endpoint import Endpoint, Headers, NotConnected, Reply
 
 TIMEOUT = 25.0  # seconds for the response to a visit
+ACCEPT_JSON = [("Accept", "application/json")]
 
 _numbers = itertools.count(1)
 
@@ -26,9 +27,18 @@ def now() -> float:
 
 class Outcome(Enum):
     ACKNOWLEDGED = "acknowledged"
+    SAVED = "saved"  # 502: the first commit is saved, but the page was lost
     REFUSED = "refused"  # 503: nothing was written
     UNKNOWN = "unknown"
     UNSENT = "unsent"  # no connection
+
+
+def outcome_of(reply: Reply) -> Outcome:
+    """Return what the response to a request with ACCEPT_JSON promises."""
+    # A proxy's own 502 promises nothing.
+    if reply.status == 502 and reply.body.startswith(b"{") and reply.json.get("title") == "Saved":
+        return Outcome.SAVED
+    return {200: Outcome.ACKNOWLEDGED, 503: Outcome.REFUSED}.get(reply.status, Outcome.UNKNOWN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +58,11 @@ class Visit:
     thread: str = ""
     value: int = 0  # the visitor's counter in the database
     session: int = 0  # the one in the session
+
+    @property
+    def claims_saved(self) -> bool:
+        """True if the response says that this write's tag is saved."""
+        return bool(self.kind) and self.outcome in (Outcome.ACKNOWLEDGED, Outcome.SAVED)
 
     def __str__(self) -> str:
         does = f"writes ({self.kind})" if self.kind else "reads"
@@ -112,7 +127,7 @@ class Visitor:
         query = urlencode({"visitor": self.name, "name": name, "hold": f"{hold:.2f}", "calm_after": self._calm_after})
         body = b"" if method == "POST" else None
         try:
-            reply = self.fetch(node, method, f"{path}?{query}", body, [("Accept", "application/json")], timeout=TIMEOUT)
+            reply = self.fetch(node, method, f"{path}?{query}", body, ACCEPT_JSON, timeout=TIMEOUT)
         except (OSError, HTTPException) as error:
             outcome = Outcome.UNSENT if isinstance(error, NotConnected) else Outcome.UNKNOWN
             return Visit(name, node.name, began, now(), outcome, visitor=self.name, kind=kind, error=repr(error))
@@ -122,7 +137,7 @@ class Visitor:
             node.name,
             began,
             now(),
-            {200: Outcome.ACKNOWLEDGED, 503: Outcome.REFUSED}.get(reply.status, Outcome.UNKNOWN),
+            outcome_of(reply),
             by=found.get("node", ""),
             visitor=self.name,
             kind=kind,

@@ -23,7 +23,7 @@ type operation struct {
 	Client   int
 	Write    *int   // the new value, unique; nil if the operation only reads
 	Read     int    // the value before; 0 if nothing was written yet
-	Outcome  string // "ok", "failed" (no effect) or "unknown"
+	Outcome  string // "ok", "saved" (written, but Read is unknown), "failed" (no effect) or "unknown"
 	Began    int64  // nanoseconds of one monotonic clock
 	Ended    int64
 	line     string
@@ -33,7 +33,7 @@ var register = porcupine.Model{
 	Init: func() interface{} { return 0 },
 	Step: func(state, input, _ interface{}) (bool, interface{}) {
 		done := input.(operation)
-		isPossible := done.Outcome == "unknown" || done.Read == state.(int)
+		isPossible := done.Outcome != "ok" || done.Read == state.(int)
 		if done.Write != nil {
 			state = *done.Write
 		}

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 from tests.faults.soaking.judges import CRASHED
 from tests.faults.soaking.migrations import APP
 from tests.support.node import Node
-from tests.support.visitor import TIMEOUT
+from tests.support.visitor import ACCEPT_JSON, TIMEOUT, outcome_of
 
 Announce = Callable[[], None] | None  # called before the step at which a fault can aim
 
@@ -34,12 +34,12 @@ class Server:
         method, body = {"read": ("GET", None), "transfer": ("POST", b"")}[task]
         path = f"/ledger/?{urlencode({'arguments': json.dumps(arguments)})}"
         try:
-            reply = self.node.fetch(method, path, body, [("Accept", "application/json")], timeout=TIMEOUT)
+            reply = self.node.fetch(method, path, body, ACCEPT_JSON, timeout=TIMEOUT)
         except (OSError, HTTPException) as error:
             return {"error": repr(error)}
         if reply.status == 200:
             return dict(reply.json)
-        return {"error": f"{reply.status} {reply.text[:400]}"}
+        return {"error": f"{reply.status} {reply.text[:400]}", "outcome": outcome_of(reply)}
 
 
 class Worker:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.node import Node
 from tests.support.project.versioned_files import version_in
-from tests.support.visitor import TIMEOUT, Visitor, now
+from tests.support.visitor import ACCEPT_JSON, TIMEOUT, Outcome, Visitor, now, outcome_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +52,12 @@ class FileOwner:
         version = None
         error = "no answer"
         with suppress(OSError, HTTPException):
-            reply = self._visitor.get(node, f"/file/{self.name}?version={written}", timeout=TIMEOUT)
+            reply = self._visitor.get(
+                node, f"/file/{self.name}?version={written}", headers=ACCEPT_JSON, timeout=TIMEOUT
+            )
             version = reply.json["version"] if reply.status == 200 else None
+            if written and outcome_of(reply) is Outcome.SAVED:
+                version = written
             error = "" if reply.status == 200 else f"{reply.status} {reply.body[:300]!r}"
         self.uses.append(Use(self.name, node.name, bool(written), began, version, self.saved, error))
         return version

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import marshal
+import math
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,10 +14,13 @@ from pathlib import Path
 
 from tests.support.project import ledger
 from tests.support.project.ledger import Version, WrongData
+from tests.support.visitor import Outcome
 
 CRASHED = "crashed or hung"
 
 _DAMAGE = (WrongData.__name__, "malformed", "not a database")  # in errors that no fault excuses
+_REQUEST_IDS = "litefs_requests"  # the ids of forwarded requests expire, so two copies of the same rows may differ here
+_REPLACING = ("create", "replace", "delete")  # tasks that discard all transfers
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,7 @@ class Call:
     version: Version | None = None  # that it has read, or written
     position: str = ""  # of the node, before a read or after a write
     error: str = ""
+    outcome: Outcome = Outcome.UNKNOWN  # that a server's error page states
 
     @property
     def saved(self) -> Version | None:
@@ -56,13 +61,17 @@ def content_of(file: Path) -> Content:
     with closing(sqlite3.connect(f"file:{file}?immutable=1", uri=True)) as connection:
         cursor = connection.cursor()
         ledger.check_integrity(cursor)
-        tables = [name for (name,) in cursor.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
-        digests = {}
-        for table in ["sqlite_schema", *tables]:
-            rows = cursor.execute(f'SELECT * FROM "{table}"').fetchall()
-            # Later versions of the format depend on reference counts.
-            digests[table] = hashlib.sha256(marshal.dumps(rows, 2)).hexdigest()
+        schema = cursor.execute("SELECT * FROM sqlite_schema WHERE tbl_name != ?", [_REQUEST_IDS]).fetchall()
+        digests = {"sqlite_schema": _digest(schema)}
+        for kind, name, *_ in schema:
+            if kind == "table":
+                digests[name] = _digest(cursor.execute(f'SELECT * FROM "{name}"').fetchall())
         return Content(ledger.read(cursor), ledger.transfer_names(cursor), digests)
+
+
+def _digest(rows: list[tuple[object, ...]]) -> str:
+    # Later versions of the format depend on reference counts.
+    return hashlib.sha256(marshal.dumps(rows, 2)).hexdigest()
 
 
 def find_errors(calls: Sequence[Call], calm_after: float) -> Iterator[str]:
@@ -87,9 +96,15 @@ def find_stale(calls: Sequence[Call]) -> Iterator[str]:
 def find_lost(calls: Sequence[Call], content: Content) -> Iterator[str]:
     """Compare a database with all calls to it. A new edition replaces the writes to the earlier ones."""
     counts = Counter(content.names)
+    replaced = max((call.ended for call in calls if call.task in _REPLACING), default=-math.inf)
     for call in calls:
         if counts[call.name] > 1:
             yield f"saved twice: {call}"
+        if call.outcome is Outcome.REFUSED and counts[call.name]:
+            yield f"refused, but present: {call}"
+        # This response names no edition.
+        if call.outcome is Outcome.SAVED and call.began > replaced and not counts[call.name]:
+            yield f"lost: {call}"
         if call.saved is None or call.saved.edition < content.version.edition:
             continue
         if call.saved > content.version or (call.name and not counts[call.name]):

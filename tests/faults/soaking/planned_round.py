@@ -45,7 +45,7 @@ from tests.faults.soaking.promises import (
 from tests.faults.table import ALLOWANCE, BESIDE_READERS, PLANNED_CHANGE
 from tests.support.node import DATABASE, Node
 from tests.support.readers import Readers
-from tests.support.visitor import now
+from tests.support.visitor import Outcome, Visitor, now
 
 # Seconds.
 _QUIET = 1.5  # of traffic before a fault, and after its repair
@@ -55,6 +55,7 @@ _AIMING = 3.0  # for which a fault waits for its moment
 _COPYING = 10.0  # in addition to SETTLING, if a node may have to copy the large databases
 _RETRYING = 60.0  # after the recovery, until an activity or a switchover must have succeeded
 _FEW_WRITES = 1.0  # between two writes of a client, in a round with few
+_LATE_PAGE = 0.3  # between a commit and its response
 
 _WATCHED = {Moment.TRANSACTION_FILE: "ltx", Moment.DATABASE_FILE: "database"}  # in LiteFS's directory of a database
 
@@ -102,6 +103,7 @@ class PlannedRound(Round):
                 self.in_thread(partial(watch_health, self, self.verdicts))
                 self.in_thread(partial(watch_for_lone_primary, self, self._harmed))
                 self.in_thread(self._read_pages)
+                self.in_thread(self._write_with_late_pages)
                 probe_writes(self, self._write_interval, self._saved)
                 self._disturb()
             found.extend(audit(self.ledgers))
@@ -164,6 +166,17 @@ class PlannedRound(Round):
         if reading is not None:
             with self.reporting("no pages"), Readers(self.cluster.nodes, 3, reading.seconds, reading.kinds):
                 self.stopping.wait()
+
+    def _write_with_late_pages(self) -> None:
+        """Keep a forwarded write between its commit and its response, where a repeat would save it twice."""
+        chance = random.Random(f"{self.name} late pages")
+        pause = _FEW_WRITES if self.plan.has_few_writes else 0.02
+        while not self.stopping.wait(pause):
+            replicas = [node for node in self.cluster.nodes if not node.node_file.has_valid_lease()]
+            visitor = Visitor(self.new_visitor().name)  # without `calm_after`, which would end the delay
+            write = self.note(visitor.write(chance.choice(replicas), "commit-first", _LATE_PAGE))
+            if write.outcome is not Outcome.ACKNOWLEDGED:
+                self.stopping.wait(_LATE_PAGE)
 
     @contextmanager
     def _disturbing_caches(self) -> Iterator[None]:

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.endpoint import Reply
 from tests.support.history import REPLICATION, Disturbance, find_stuck, find_wrong
-from tests.support.visitor import Outcome, Visit
+from tests.support.visitor import Outcome, Visit, outcome_of
 
 # A fault from 10 to 20, after which everything worked at 22.
 DISTURBANCE = Disturbance(10.0, 22.0, losses=[(10.0, 14.0), (20.0, 24.0)], moments=[(10.0, 14.0), (20.0, 22.0)])
@@ -39,6 +40,10 @@ def read(number: int, began: float, **fields: object) -> Visit:
 def refused(status: int | None, began: float) -> Visit:
     outcome = Outcome.REFUSED if status == 503 else Outcome.UNKNOWN
     return visit(2, began, outcome=outcome, status=status, value=0, session=0)
+
+
+def saved(began: float) -> Visit:
+    return visit(2, began, outcome=Outcome.SAVED, status=502, by="", value=0, session=0)
 
 
 def kinds(*visits: Visit, rows: str = "anna-1", counter: int = 1) -> list[str]:
@@ -79,6 +84,24 @@ def test_a_tag_changes_no_counter() -> None:
 
 def test_duplicate_write() -> None:
     assert kinds(rows="anna-1 anna-1", counter=2) == ["present 2 times"]
+
+
+@pytest.mark.parametrize("repeated", [visit(2, DURING), saved(DURING), refused(504, DURING)])
+def test_no_fault_excuses_a_duplicate(repeated: Visit) -> None:
+    assert kinds(repeated, rows="anna-1 anna-2 anna-2", counter=3) == ["present 2 times"]
+
+
+def test_saved_without_its_page() -> None:
+    assert kinds(saved(DURING), read(2, AFTER, session=1), rows="anna-1 anna-2", counter=2) == []
+    assert kinds(saved(DURING)) == ["lost without a failure"]
+    assert kinds(saved(AFTER), rows="anna-1 anna-2", counter=2) == ["502 without a fault"]
+    assert kinds(replace(saved(DURING), kind="")) == ["unexpected 502"]
+
+
+def test_only_our_502_means_saved() -> None:
+    assert outcome_of(Reply(502, [], b'{"status": 502, "title": "Saved"}')) is Outcome.SAVED
+    assert outcome_of(Reply(502, [], b"Bad Gateway")) is Outcome.UNKNOWN
+    assert kinds(refused(502, DURING)) == ["unexpected 502"]
 
 
 def test_counter_differs_from_the_rows() -> None:

@@ -17,6 +17,7 @@ from tests.faults.soaking.activities import ACTIVITIES
 from tests.faults.soaking.plans import BLACKOUT, POWER_CUT, SWITCHOVER, Moment, draw_plans
 from tests.support.project import ledger
 from tests.support.project.ledger import Version, WrongData
+from tests.support.visitor import Outcome
 
 WRITE = judges.Call("server", "transfer", "db", 10, 11, "first", Version(2, 1), "position")
 READ = replace(WRITE, task="read", name="")
@@ -81,6 +82,24 @@ def test_lost_and_repeated_writes(cursor: sqlite3.Cursor, tmp_path: Path) -> Non
     assert judge(replace(WRITE, task="replace", name="", version=Version(3, 0))) == ["lost"]
     ledger.transfer(cursor, WRITE.name)
     assert judge(WRITE) == ["saved twice"]
+
+
+def test_error_pages_must_be_true(cursor: sqlite3.Cursor, tmp_path: Path) -> None:
+    def judge(name: str, outcome: Outcome, *others: judges.Call) -> list[str]:
+        call = replace(WRITE, name=name, version=None, outcome=outcome)
+        return kinds(judges.find_lost([call, *others], judges.content_of(tmp_path / "db")))
+
+    assert not judge(WRITE.name, Outcome.SAVED)
+    assert judge("second", Outcome.SAVED) == ["lost"]
+    assert not judge("second", Outcome.SAVED, replace(READ, task="replace", version=Version(2, 0)))
+    assert not judge("second", Outcome.REFUSED)
+    assert judge(WRITE.name, Outcome.REFUSED) == ["refused, but present"]
+
+
+def test_copies_may_differ_in_request_ids(cursor: sqlite3.Cursor, tmp_path: Path) -> None:
+    before = judges.content_of(tmp_path / "db")
+    cursor.execute("CREATE TABLE litefs_requests (id TEXT PRIMARY KEY)")
+    assert judges.content_of(tmp_path / "db") == before
 
 
 def test_stale_reads() -> None:
