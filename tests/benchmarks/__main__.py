@@ -11,7 +11,7 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits deployed directories distances failover forwarding full_load idle large local_start "
+    "backup caches commits costs deployed directories distances failover forwarding full_load idle large local_start "
     "losses metrics migrations overload pages queues reads relay replicas site sizes strangers synchronous "
     "uploads versions workers writers"
 )

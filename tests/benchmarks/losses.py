@@ -1,50 +1,69 @@
-"""Acknowledged writes that are missing after the primary's host has failed again and again, with SYNCHRONOUS_MODE.
+"""The responses that visitors get when the primary's machine fails, and whether they are true.
 
-Clients on three hosts write all the time, over HTTP. The primary's host is lost (SIGKILL of all its processes), cut off
-from the others, or paused (SIGSTOP of all its processes). It returns once another primary has acknowledged a write, so
-that it cannot hide what the others lack. `lost` are acknowledged writes that no node has at the end. The line without
-the mode shows that the program finds such writes.
+Three nodes run the workers of a deploy, with default settings. On each, eight visitors write about once a second, with
+a single statement or in atomic(), and eight request pages that each read for 0.2 s. A row has no unique key, so a
+request that runs twice leaves two. The failed machine returns once writes through both others succeed, so it cannot
+hide what they lack.
 
-`pause` is the time without an acknowledged write. The next round begins once the node that has returned votes: one
-LEASE_TTL after its start. So LEASE_TTL is only 2 s.
+The table counts the requests through those two survivors, from the failure until all three nodes work again. `Wrong`
+counts the findings in all requests: a write that is saved twice, a false "saved" or "not saved", or a page that lacks
+the write after a "Saved". Each finding and each failed request is printed, and the round's logs are kept in `build`.
 
-LITEFS_BENCH_KILLS, LITEFS_BENCH_CUTS (and as many pauses) and LITEFS_BENCH_TWO_DATABASES set the numbers of rounds.
+Arguments select interfaces and failures, such as `asgi cut_off`. `paused` runs only if it is named. These change the
+cluster: `last_release`, `two_databases`, and `asynchronous`, which shows that the program finds lost writes.
+LITEFS_BENCH_ROUNDS is the number of failures of each kind, and LITEFS_BENCH_VISITORS replaces the eight.
 """
 
 from __future__ import annotations
 
 import os
+import random
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 from typing import Any
 
+from tests.benchmarks.sides import machine, running
+from tests.faults import actions
+from tests.released import LAST
 from tests.support.cluster import Cluster
-from tests.support.history import longest_pause
-from tests.support.machine import fuse_problem
+from tests.support.disks import disk_problem
+from tests.support.endpoint import Endpoint
 from tests.support.network import network_problem
 from tests.support.node import Node
-from tests.support.traffic import Traffic
-from tests.support.visitor import Outcome, now
+from tests.support.readers import Page, Readers
+from tests.support.traffic import SENT_AGAIN, Step, Traffic
+from tests.support.visitor import Outcome, Visit, now
 
-KILLS = int(os.environ.get("LITEFS_BENCH_KILLS", "200"))
-CUTS = int(os.environ.get("LITEFS_BENCH_CUTS", "50"))
-TWO_DATABASES = int(os.environ.get("LITEFS_BENCH_TWO_DATABASES", "50"))
-LEASE_TTL = 2.0
+ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "20"))
+WRITERS = READERS = int(os.environ.get("LITEFS_BENCH_VISITORS", "8"))  # on each node
+READS = ("autocommit", "iterator")  # on the primary, a page in atomic() would keep the writer lock
+PAUSE = 1.5  # seconds at most between two writes of a visitor
+WAITED = 1.0  # seconds after which a write counts as having waited
+DISK = 1000  # megabytes
 SECOND = "second.sqlite3"
-BOTH = {"SECOND_DATABASE": True, "ROOT_URLCONF": "tests.benchmarks.losses_urls"}  # each row goes to two databases
+LOGS = Path("build")
+# As in deploy/templates/gunicorn.conf.py-tpl.
+SERVER_OPTIONS = [f"--workers={min(os.cpu_count() or 1, 4)}", "--threads=16"]
+
+Failure = Callable[[Cluster, Node], AbstractContextManager[None]]
 
 
 @contextmanager
 def kill(cluster: Cluster, node: Node) -> Iterator[None]:
     node.kill_remaining()
     yield
-    node.start()
+
+
+@contextmanager
+def cut_power(cluster: Cluster, node: Node) -> Iterator[None]:
+    actions.cut_power(cluster, [node], random.Random())
+    yield
+    actions.boot(cluster, node)
 
 
 @contextmanager
@@ -58,77 +77,176 @@ def pause(cluster: Cluster, node: Node) -> AbstractContextManager[None]:
     return node.paused("all")
 
 
-@dataclass(frozen=True)
-class Case:
-    """A fault of the primary's host, and how often it happens."""
+INTERFACES = ("wsgi", "asgi")
+FAILURES: dict[str, Failure] = {"killed": kill, "power_cut": cut_power, "cut_off": cut_off, "paused": pause}
+VARIANTS: dict[str, dict[str, Any]] = {
+    "last_release": {"release": LAST},
+    "two_databases": {"django": {"SECOND_DATABASE": True, "ROOT_URLCONF": "tests.benchmarks.losses_urls"}},
+    "asynchronous": {"SYNCHRONOUS_MODE": False},
+}
+SELECTABLE_PARTS = [*INTERFACES, *FAILURES, *VARIANTS]
 
-    name: str
-    fault: Callable[[Cluster, Node], AbstractContextManager[None]]
-    rounds: int
-    django: dict[str, Any] | None = None
-    is_synchronous: bool = True
+COLUMNS = {
+    "failures": "Failures",
+    "writes": "Writes",
+    "waited": f"Waited over {WAITED:g} s",
+    "acknowledged": "Saved, with their page",
+    "saved": '"Saved", without it',
+    "refused": '"Not saved"',
+    "unknown": '"May or may not"',
+    "errors": "Other errors",
+    "pages": "Pages",
+    "failed_pages": "Failed pages",
+    "wrong": "Wrong",
+}
 
 
-CASES = [
-    Case("cut off, without SYNCHRONOUS_MODE", cut_off, min(CUTS, 5), is_synchronous=False),
-    Case("killed", kill, KILLS),
-    Case("cut off", cut_off, CUTS),
-    Case("paused", pause, CUTS),
-    Case("killed, two databases", kill, TWO_DATABASES, BOTH),
-]
+class Writers(Traffic):
+    """Visitors who write at random moments. After a "Saved", the next page must show the write."""
+
+    def __init__(self, nodes: Sequence[Node]) -> None:
+        super().__init__([*nodes] * WRITERS)
+        self.unseen: list[str] = []
+
+    def _repeat(self, endpoint: Endpoint, steps: Sequence[Step]) -> None:
+        visitor = self.new_visitor()
+        counted = 0
+        while not self.stopping.wait(random.uniform(0, PAUSE)):
+            write = random.choice([visitor.tag, visitor.write])(endpoint)
+            self.visits.append(write)
+            if write.outcome is Outcome.UNKNOWN:
+                # It may still be applied, after a later write of this visitor.
+                visitor = self.new_visitor()
+                counted = 0
+            elif write.claims_saved and write.kind != "tag":
+                counted += 1
+                if write.outcome is Outcome.SAVED:
+                    self._expect(visitor.read(endpoint), counted)
+
+    def _expect(self, read: Visit, value: int) -> None:
+        self.visits.append(read)
+        if read.outcome is Outcome.ACKNOWLEDGED and read.value < value:
+            self.unseen.append(f'not shown after "Saved": {read}, instead of {value}')
 
 
-def run() -> list[dict[str, Any]]:
-    """One line for each case that has rounds."""
-    if problem := fuse_problem() or network_problem():
+def run(*parts: str) -> list[dict[str, Any]]:
+    """One line for each interface and failure."""
+    if problem := network_problem() or disk_problem():
         raise SystemExit(problem)
-    return [_measure(case) for case in CASES if case.rounds]
+    options = {key: value for part in parts for key, value in VARIANTS.get(part, {}).items()}
+    figures = []
+    for interface in _selected(INTERFACES, parts) or INTERFACES:
+        with running(server=interface, server_options=SERVER_OPTIONS, network=True, disks=DISK, **options) as cluster:
+            for failure in _selected(FAILURES, parts) or ["killed", "power_cut", "cut_off"]:
+                figures.append(_measure(cluster, interface, failure))
+                print(_line(_cells(figures[-1])), file=sys.stderr)  # in case a later part fails
+    return figures
 
 
-def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["primary's host", "rounds", "acknowledged", "unknown", "lost", "pause p50 s", "pause max s"]]
-    for row in figures:
-        lost = f"{row['lost']}" + (f" ({row['target']})" if row["target"] is not None else "")
-        counts = [str(row[name]) for name in ("rounds", "acknowledged", "unknown")]
-        lines.append([row["fault"], *counts, lost, f"{row['pause_p50_s']:.2f}", f"{row['pause_max_s']:.2f}"])
-    return lines
+def _selected(names: Collection[str], parts: Collection[str]) -> list[str]:
+    return [name for name in names if name in parts]
 
 
-def _measure(case: Case) -> dict[str, Any]:
-    began = time.monotonic()
-    settings: dict[str, Any] = {
-        "LEASE_TTL": LEASE_TTL,
-        "FORWARDING_TIMEOUT": 5,
-        "SYNCHRONOUS_MODE": case.is_synchronous,
+def _measure(cluster: Cluster, interface: str, failure: str) -> dict[str, Any]:
+    total = Counter[str]()
+    longest = 0.0
+    for number in range(1, ROUNDS + 1):
+        name = f"{interface}-{failure}-{number}"
+        began = now()
+        with _keeping_logs(cluster, name) as bad:
+            counts, wait = _play(cluster, FAILURES[failure], bad)
+            shown = ", ".join(f"{key} {count}" for key, count in counts.items() if count and key != "failures")
+            print(f"{name} ({now() - began:.0f} s): {shown}, longest wait {wait:.1f} s", file=sys.stderr)
+        total.update(counts)
+        longest = max(longest, wait)
+    return {"interface": interface, "failure": failure, **total, "longest_wait_s": longest}
+
+
+@contextmanager
+def _keeping_logs(cluster: Cluster, name: str) -> Iterator[list[str]]:
+    """Yield a list for bad responses. If it gets any, or the block fails, keep what the nodes have logged meanwhile."""
+    sizes = {node.log: node.log.stat().st_size for node in cluster.nodes}
+    bad: list[str] = []
+    clocks = f"{time.strftime('%X')} in the logs is {now():.2f} here"
+    try:
+        yield bad
+    except Exception as error:
+        bad.append(f"the round has failed: {str(error)[:200]}")
+        raise
+    finally:
+        if bad:
+            LOGS.mkdir(exist_ok=True)
+            directory = Path(tempfile.mkdtemp(prefix=f"losses-{name}-", dir=LOGS))
+            for log, size in sizes.items():
+                (directory / log.name).write_bytes(log.read_bytes()[size:])
+            (directory / "responses.txt").write_text("".join(f"{line}\n" for line in [*bad, clocks]))
+            print(*(f"   {line}" for line in [*bad, f"logs in {directory}; {clocks}"]), sep="\n", file=sys.stderr)
+
+
+def _play(cluster: Cluster, failure: Failure, bad: list[str]) -> tuple[dict[str, int], float]:
+    """Let the primary fail once. Return the counts and the longest wait of a write, and add bad responses to `bad`."""
+    with Readers(cluster.nodes, READERS, kinds=READS) as readers, Writers(cluster.nodes) as writers:
+        cluster.wait_voting()
+        primary = cluster.wait_settled()
+        survivors = cluster.others(primary)
+        for node in survivors:
+            node.forget_output()
+        with writers.disturbed() as failed:
+            with failure(cluster, primary):
+                writers.wait_for_writes(survivors)
+            cluster.start()
+    writes = [write for write in writers.writes() if write.asked != primary.name and write.ended > failed]
+    pages = [page for page in readers.pages if page.node != primary.name and page.ended > failed]
+    wrong = [*writers.findings(cluster), *writers.unseen, *_find_wrong_in_second(cluster, writers)]
+    bad += wrong
+    bad += [str(write) for write in writes if not write.claims_saved]
+    bad += [str(page) for page in pages if page.status != 200]
+    if bad:
+        bad.append(f"{primary.name} failed at {failed:.2f}")
+    repeats = sum(len(node.found(SENT_AGAIN)) for node in survivors)
+    counts = {**_count(writes, pages), "wrong": len(wrong), "sent_again": repeats}
+    return counts, max(write.ended - write.began for write in writes)
+
+
+def _count(writes: Sequence[Visit], pages: Sequence[Page]) -> dict[str, int]:
+    outcomes = Counter(write.outcome for write in writes)
+    unknown = sum(write.status == 504 for write in writes)
+    return {
+        "failures": 1,
+        "writes": len(writes),
+        "waited": sum(write.ended - write.began > WAITED for write in writes),
+        "acknowledged": outcomes[Outcome.ACKNOWLEDGED],
+        "saved": outcomes[Outcome.SAVED],
+        "refused": outcomes[Outcome.REFUSED],
+        "unknown": unknown,
+        "errors": outcomes[Outcome.UNKNOWN] + outcomes[Outcome.UNSENT] - unknown,
+        "pages": len(pages),
+        "failed_pages": sum(page.status != 200 for page in pages),
     }
-    with (
-        tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory,
-        Cluster(Path(directory), network=True, server="gunicorn", django=case.django, **settings) as cluster,
-    ):
-        with Traffic(cluster.nodes, pause=0.05) as traffic, traffic.disturbed(may_lose=True):
-            pauses = [_round(cluster, traffic, case) for _ in range(case.rounds)]
-        traffic.check(cluster)
-        lost = {write.name for write in traffic.lost}
-        if case.django is BOTH:
-            cluster.wait_equal(SECOND)
-            lost |= {write.name for write in traffic.acknowledged()}.difference(cluster.nodes[0].tags(SECOND))
-        print(f"{case.name}: {time.monotonic() - began:.0f} s, {len(lost)} lost", file=sys.stderr)
-        return {
-            "fault": case.name,
-            "rounds": case.rounds,
-            "acknowledged": len(traffic.acknowledged()),
-            "unknown": sum(write.outcome is Outcome.UNKNOWN for write in traffic.visits),
-            "lost": len(lost),
-            "target": 0 if case.is_synchronous else None,
-            "pause_p50_s": median(pauses),
-            "pause_max_s": max(pauses),
-        }
 
 
-def _round(cluster: Cluster, traffic: Traffic, case: Case) -> float:
-    """Cause the fault once another node can take over. Return the longest time without an acknowledged write."""
-    cluster.wait_voting()
-    primary, failed = cluster.wait_settled(), now()
-    with case.fault(cluster, primary):
-        cluster.wait_for(lambda: {it.by for it in traffic.acknowledged(failed)} - {primary.name}, "a new primary")
-    return longest_pause(write for write in traffic.acknowledged() if write.ended > failed - 1)
+def _find_wrong_in_second(cluster: Cluster, writers: Writers) -> Iterator[str]:
+    if not cluster.nodes[0].django.get("SECOND_DATABASE"):
+        return
+    cluster.wait_equal(SECOND)
+    rows = Counter(cluster.nodes[0].tags(SECOND))
+    for write in writers.writes():
+        is_expected = write.kind == "tag" and write.outcome is Outcome.ACKNOWLEDGED
+        if rows[write.name] > 1 or (is_expected and not rows[write.name]):
+            yield f"{rows[write.name]} times in {SECOND}: {write}"
+
+
+def report(figures: list[dict[str, Any]]) -> str:
+    """Return the table for the manual, in Markdown."""
+    head = ["Primary", "Workers", *COLUMNS.values(), "Longest wait"]
+    lines = [head, ["---"] * len(head), *map(_cells, figures)]
+    return "\n".join([*map(_line, lines), "", ", ".join(f"{name} {value}" for name, value in machine().items())])
+
+
+def _cells(row: dict[str, Any]) -> list[str]:
+    counts = [f"{row[key]:,}" for key in COLUMNS]
+    return [row["failure"].replace("_", " "), row["interface"].upper(), *counts, f"{row['longest_wait_s']:.1f} s"]
+
+
+def _line(cells: Sequence[str]) -> str:
+    return f"| {' | '.join(cells)} |"

@@ -10,10 +10,11 @@ from tests.support.project.models import Tag
 
 
 def write(request: HttpRequest) -> JsonResponse:
-    """Create a tag in both databases."""
-    Tag.objects.using("second").create(name=request.GET["name"])
+    """Create a tag in both databases. "Saved" promises only the first commit."""
     response: JsonResponse = views.tag(request)
+    Tag.objects.using("second").create(name=request.GET["name"])
     return response
 
 
-urlpatterns = [path("tag/", write)]
+urlpatterns = [path("tag/", write), *views.urlpatterns]
+handler500 = views.server_error

@@ -59,10 +59,14 @@ def new_cluster(count: int = 3, **options: Any) -> Iterator[Cluster]:
 
 @contextmanager
 def running(count: int = 3, release: str = "", **options: Any) -> Iterator[Cluster]:
-    """Like `new_cluster`, but the nodes run. gunicorn has two workers. `release` is one of tests/released."""
+    """Like `new_cluster`, but the nodes run. `release` is one of tests/released.
+
+    gunicorn's own worker runs twice, and ours as `server_options` say.
+    """
     with new_cluster(count, **options) as nodes:
         for node in nodes.nodes:
-            node.server_options = ["--workers=2"] if node.server == "gunicorn" else []
+            if node.server == "gunicorn":
+                node.server_options = ["--workers=2"]
             if release:
                 node.install(unpack(release, nodes.directory / "released"))
         nodes.start()

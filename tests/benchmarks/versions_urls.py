@@ -16,4 +16,9 @@ def page(request: HttpRequest) -> JsonResponse:
     return JsonResponse({"names": names, "package": litefs_django.__path__[0]})
 
 
-urlpatterns = [path("page/", page), path("atomic/", transaction.atomic(page)), *visits.urlpatterns]
+urlpatterns = [
+    path("page/", page),
+    path("atomic/", transaction.atomic(page)),
+    path("atomic-tag/", transaction.atomic(visits.tag)),
+    *visits.urlpatterns,
+]
