@@ -58,16 +58,19 @@ def main() -> int:
             if check:
                 raise NodeError("\nLiteFS cannot run here (see above), so the check is not possible.")
             nodes = [plain_node(directory, is_async=options.asgi)]
-        elif not check:
+        elif check:
+            checked_view = ClusterView(nodes, directory)  # the scenario starts and closes it
+        else:
             view = ClusterView(nodes, directory)
             open_page(view)
+            shorten_waits(nodes)
         with delayed_signals():
             for node in nodes:
                 node.start()
         for node in nodes:
             node.wait_until_it_answers()
         if check:
-            succeeded = Scenario(nodes).run()
+            succeeded = Scenario(nodes, checked_view).run()
         else:
             introduce(nodes, view)
             serve(nodes)
@@ -106,6 +109,12 @@ def can_run_litefs(node: Node) -> bool:
         print(error)
         return False
     return True
+
+
+def shorten_waits(nodes: list[Node]) -> None:
+    """Let the page show soon that a node without a primary refuses writes."""
+    for node in nodes:
+        node.environment["LITEFS_FORWARDING_TIMEOUT"] = "10"
 
 
 def open_page(view: ClusterView) -> None:
@@ -152,7 +161,7 @@ def print_result(nodes: list[Node], *, check: bool, succeeded: bool) -> None:
     if not succeeded:
         for node in nodes:
             print("".join(f"{node.name} | {line}" for line in node.output), end="")
-    elif succeeded and not check and "TOX_ENV_NAME" in os.environ:
+    elif not check and "TOX_ENV_NAME" in os.environ:
         print("Stopped. tox always reports 'evaluation failed' after Ctrl-C. You can ignore it.")
 
 

@@ -11,11 +11,12 @@ import time
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPResponse
 from http.cookiejar import CookieJar
 
+from demonstration.cluster_view import ClusterView
 from nodes import MANAGE, Node, NodeError
 
 WAIT_SECONDS = 60
@@ -127,10 +128,11 @@ def find_primary(nodes: list[Node]) -> Node:
 
 
 class Scenario:
-    """Steps that print their results. The first failure ends the scenario."""
+    """Steps that print their results. The first failure ends the scenario. `view` has not started."""
 
-    def __init__(self, nodes: list[Node]) -> None:
+    def __init__(self, nodes: list[Node], view: ClusterView) -> None:
         self.nodes = nodes
+        self.view = view
         self.primary = find_primary(nodes)
         self.browser = Browser()
         self.posted: list[str] = []
@@ -247,13 +249,28 @@ class Scenario:
     def kill_the_primary(self) -> None:
         old = self.primary
         survivors = self.replicas
-        began = time.monotonic()
-        with self.step(f"kill all processes of {old.name}, the primary: another node becomes the primary"):
-            old.kill()
-            self.primary = find_primary(survivors)
-        print(f"        {self.primary.name} became the primary within {time.monotonic() - began:.1f} s")
+        with closing(self.view):
+            with self.step("write numbers through all nodes, as the demonstration's page does"):
+                self.view.start()
+                wait_until(lambda: self.expect_numbers(self.nodes))
+            began = time.monotonic()
+            with self.step(f"kill all processes of {old.name}, the primary: another node becomes the primary"):
+                self.view.act(old.name, "kill")
+                self.primary = find_primary(survivors)
+            print(f"        {self.primary.name} became the primary within {time.monotonic() - began:.1f} s")
+            self.check_the_failover(survivors)
         self.post_on(survivors, f"while {old.name} is down")
         self.restart(old)
+
+    def check_the_failover(self, survivors: list[Node]) -> None:
+        with self.step("no write through the other nodes has failed, and each is saved once"):
+            wait_until(lambda: expect("complete report", self.view.as_json()["last_fault"]["is_complete"], True))
+            report = self.view.as_json()["last_fault"]
+            expect("failed writes", report["failed"], 0)
+            expect("some writes have waited for the new primary", report["waited"] > 0, True)
+            wait_until(lambda: self.expect_numbers(survivors))
+        waits = f"{report['waited']} of them waited, for up to {report['longest_wait']:.1f} s"
+        print(f"        {report['saved']} writes were saved; {waits}")
 
     def post_on(self, nodes: list[Node], when: str) -> None:
         for node in nodes:
@@ -332,6 +349,17 @@ class Scenario:
         wait_until(self.expect_footers)
         for node in self.nodes:
             self.expect_messages(node)
+
+    def expect_numbers(self, nodes: list[Node]) -> None:
+        """Check that the demonstration's page shows each acknowledged number on these nodes, and none twice."""
+        state = self.view.as_json()
+        expect("some numbers are acknowledged", state["acknowledged"] > 0, True)
+        shown = {node["name"]: node for node in state["nodes"]}
+        for node in nodes:
+            report = shown[node.name]["report"] or {}
+            expect(f"fault of {node.name}", shown[node.name]["fault"], "")
+            expect(f"numbers on {node.name}", report.get("found"), state["acknowledged"])
+            expect(f"numbers that {node.name} has twice", report.get("twice"), 0)
 
     def expect_logged_in(self, page: Page) -> None:
         expect("status", page.status, 200)

@@ -8,15 +8,16 @@ import threading
 import time
 import urllib.request
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from demonstration.writers import INTERVAL, Snapshot, Tally, write
+from demonstration.writers import INTERVAL, WRITERS, Snapshot, Tally, write
 from nodes import Node, NodeError
 
 # Seconds.
@@ -98,16 +99,15 @@ class ClusterView:
                 "DJANGO_SETTINGS_MODULE": "demonstration.settings",
                 "PYTHONPATH": os.pathsep.join([CUT_OFF, *filter(None, [os.environ.get("PYTHONPATH")])]),
                 "CUT_OFF": str(self._cut_off),
-                # Shorter than the default, to show soon that a node without a primary refuses writes.
-                "LITEFS_FORWARDING_TIMEOUT": "6",
             }
 
     def start(self) -> None:
         """Start the writes and the requests for states, and allow actions. All nodes must be running."""
         self._is_open = True
+        writers = [*self.views.values()] * WRITERS
         self._threads = [
             threading.Thread(target=self._refresh, daemon=True),
-            *(threading.Thread(target=self._write, args=[view], daemon=True) for view in self.views.values()),
+            *(threading.Thread(target=self._write, args=[view], daemon=True) for view in writers),
         ]
         for thread in self._threads:
             thread.start()
@@ -135,19 +135,16 @@ class ClusterView:
             ACTIONS[action](self, view)
 
     def kill(self, view: NodeView) -> None:
-        self._require_no_fault(view)
-        view.node.kill()
-        self._begin_fault(view, "killed")
+        with self._causing(view, "killed"):
+            view.node.kill()
 
     def pause(self, view: NodeView) -> None:
-        self._require_no_fault(view)
-        view.node.pause()
-        self._begin_fault(view, "paused")
+        with self._causing(view, "paused"):
+            view.node.pause()
 
     def cut_off(self, view: NodeView) -> None:
-        self._require_no_fault(view)
-        (self._cut_off / view.node.name).touch()
-        self._begin_fault(view, "cut off")
+        with self._causing(view, "cut off"):
+            (self._cut_off / view.node.name).touch()
 
     def resume(self, view: NodeView) -> None:
         """End a pause, or connect the node again."""
@@ -167,13 +164,17 @@ class ClusterView:
             self._add_event(str(error))
         view.node.start()
 
-    def _require_no_fault(self, view: NodeView) -> None:
+    @contextmanager
+    def _causing(self, view: NodeView, fault: str) -> Iterator[None]:
         if view.current_fault:
             raise NodeError(f"{view.node.name} is {view.current_fault}.")
-
-    def _begin_fault(self, view: NodeView, fault: str) -> None:
+        text = f"{view.node.name} {fault}"
+        survivors = [name for name, other in self.views.items() if other is not view and not other.current_fault]
+        # Before the fault, so that the report misses no failed write.
+        self.tally.report_on(text, survivors)
+        yield
         view.fault = fault
-        self._add_event(f"{view.node.name} {fault}", is_fault=True)
+        self._add_event(text, is_fault=True)
 
     def _end_fault(self, view: NodeView) -> None:
         if view.fault == "paused":

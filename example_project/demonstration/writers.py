@@ -5,21 +5,27 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from http.client import HTTPConnection, HTTPException
 from itertools import count
 from urllib.parse import urlsplit
 
 from nodes import Node
 
+# Writers on each node.
+WRITERS = 3
 # Seconds between two writes of a writer.
 INTERVAL = 0.3
 # Seconds that a writer waits for a response. A node responds after LITEFS_FORWARDING_TIMEOUT if there is no primary.
-RESPONSE_TIMEOUT = 12.0
+RESPONSE_TIMEOUT = 40.0
 # Seconds without an acknowledged write that count as an interruption.
 INTERRUPTION = 1.0
 # The chart shows the last minute.
 CHART_SECONDS = 60
+# Seconds after a fault in which the writes through the other nodes are counted.
+AFTER_FAULT = 10.0
+# 502 is the page "Saved": the primary has failed between the commit and the response.
+SAVED = (201, 502)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +48,31 @@ class Snapshot:
         }
 
 
+@dataclass(slots=True)
+class FaultReport:
+    """The writes through the `survivors` that were pending at a fault, or began in the AFTER_FAULT seconds after it."""
+
+    fault: str
+    survivors: list[str]
+    began: float
+    saved: int = 0
+    failed: int = 0
+    waited: int = 0
+    longest_wait: float = 0.0
+
+    def covers(self, node: str, sent: float) -> bool:
+        return node in self.survivors and sent < self.began + AFTER_FAULT
+
+    def add(self, status: int | None, seconds: float) -> None:
+        if status in SAVED:
+            self.saved += 1
+        else:
+            self.failed += 1
+        if seconds > INTERRUPTION:
+            self.waited += 1
+        self.longest_wait = max(self.longest_wait, seconds)
+
+
 class Tally:
     """The results of all writes. Thread-safe."""
 
@@ -52,8 +83,14 @@ class Tally:
         self.waiting: dict[int, tuple[str, float]] = {}  # node, and time of the request
         self.times: deque[float] = deque()  # of the acknowledged writes in the chart
         self.last = 0
+        self._report: FaultReport | None = None
         self._numbers = count(1)
         self._lock = threading.Lock()
+
+    def report_on(self, fault: str, survivors: list[str]) -> None:
+        """Start the report on a fault that begins now, in place of the last one."""
+        with self._lock:
+            self._report = FaultReport(fault, survivors, time.monotonic())
 
     def begin(self, node: str) -> int:
         """Return the next number, which is now being written through this node."""
@@ -69,8 +106,10 @@ class Tally:
         """
         now = time.monotonic()
         with self._lock:
-            del self.waiting[number]
-            if status == 201:
+            node, sent = self.waiting.pop(number)
+            if self._report and self._report.covers(node, sent):
+                self._report.add(status, now - sent)
+            if status in SAVED:
                 pause = now - self.times[-1] if self.times else 0.0
                 self.acknowledged += 1
                 self.times.append(now)
@@ -92,12 +131,18 @@ class Tally:
         with self._lock:
             waiting: dict[str, float] = {}
             for node, since in self.waiting.values():
-                waiting[node] = round(now - since, 1)
+                waiting.setdefault(node, round(now - since, 1))  # the oldest is the first
             return {
                 "now": now,
                 "waiting": waiting,
                 "times": [round(moment, 2) for moment in self.times],
+                "last_fault": self._report and self._report_as_json(self._report, now),
             }
+
+    def _report_as_json(self, report: FaultReport, now: float) -> dict[str, object]:
+        pending = sum(report.covers(node, sent) for node, sent in self.waiting.values())
+        is_complete = now > report.began + AFTER_FAULT and not pending
+        return {**asdict(report), "seconds": AFTER_FAULT, "pending": pending, "is_complete": is_complete}
 
 
 def write(node: Node, tally: Tally) -> float:

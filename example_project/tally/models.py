@@ -6,7 +6,8 @@ from django.db import models
 
 
 class Number(models.Model):
-    value = models.PositiveBigIntegerField(primary_key=True)
+    # Not unique, so that a write that is saved twice would show.
+    value = models.PositiveBigIntegerField()
 
     def __str__(self) -> str:
         return str(self.value)

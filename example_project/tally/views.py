@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from django.db.models import Count, Q
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_http_methods, require_POST
@@ -23,15 +24,22 @@ def store(request: HttpRequest, value: int) -> HttpResponse:
 @csrf_exempt
 @require_POST
 def count(request: HttpRequest) -> JsonResponse:
-    """Return the state of this node, and how many numbers up to `last` it has, except those in `unknown`."""
+    """Return the state of this node, and how many numbers up to `last` it has, except those in `unknown`.
+
+    `twice` counts the rows that repeat a number.
+    """
     status = litefs_django.status()
     unknown = [int(value) for value in request.POST["unknown"].split(",") if value]
     numbers = Number.objects.filter(value__lte=int(request.POST["last"]))
+    counts = numbers.aggregate(
+        found=Count("value", distinct=True, filter=~Q(value__in=unknown)),
+        twice=Count("value") - Count("value", distinct=True),
+    )
     return JsonResponse(
         {
             "node": status and status.name,
             "role": status and status.role,
             "lag": status and status.lag,
-            "found": numbers.exclude(value__in=unknown).count(),
+            **counts,
         }
     )

@@ -3,7 +3,7 @@
 const REFRESH = 400; // ms
 const CHART_SECONDS = 60;
 const BAR_SECONDS = 0.5;
-const FULL_BAR = 8; // writes
+const FULL_BAR = 18; // writes
 
 const $ = (id) => document.getElementById(id);
 const format = (number) => number.toLocaleString("en");
@@ -50,7 +50,7 @@ function showNode(node, waiting) {
 function describe({ fault, report }, waiting) {
   if (fault === "killed") return "Restart it, and it catches up.";
   if (waiting > 1) return `A write has been waiting for ${waiting.toFixed(0)} s.`;
-  if (report?.role === "primary") return "All nodes forward writes to this one.";
+  if (report?.role === "primary") return "All writes go to this node.";
   if (report?.role === "replica" && report.lag !== null) return `Last contact ${report.lag.toFixed(2)} s ago`;
   return "";
 }
@@ -100,6 +100,14 @@ function showChart({ now, times, events }) {
   $("faults").replaceChildren(...labels);
 }
 
+function showLastFault(report) {
+  const card = $("last-fault");
+  card.querySelector("h2").textContent = `${report.fault}: writes through the other nodes in the next ${report.seconds} s`;
+  for (const cell of card.querySelectorAll("[data-count]")) cell.textContent = format(report[cell.dataset.count]);
+  card.querySelector("[data-count=failed]").className = report.failed ? "failed" : "";
+  $("longest-wait").textContent = `${report.longest_wait.toFixed(1)} s`;
+}
+
 function showEvents({ now, events }) {
   const items = events.slice(-8).reverse().map(({ time, text }) => {
     const item = document.createElement("li");
@@ -132,10 +140,14 @@ async function refresh() {
     return;
   }
   const report = findPrimary(state.nodes)?.report;
-  if (report) lost = report.expected - report.found;
+  if (report) {
+    lost = report.expected - report.found;
+    $("twice").textContent = format(report.twice);
+  }
   $("lost").textContent = format(lost);
   for (const name of ["sent", "acknowledged", "pending", "refused", "unknown"]) $(name).textContent = format(state[name]);
   for (const node of state.nodes) showNode(node, state.waiting[node.name] ?? 0);
+  if (state.last_fault) showLastFault(state.last_fault);
   showChart(state);
   showEvents(state);
   $("headline").textContent = headline(state);

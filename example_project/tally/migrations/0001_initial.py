@@ -9,6 +9,9 @@ class Migration(migrations.Migration):
     operations = [
         migrations.CreateModel(
             name="Number",
-            fields=[("value", models.PositiveBigIntegerField(primary_key=True, serialize=False))],
+            fields=[
+                ("id", models.BigAutoField(auto_created=True, primary_key=True, serialize=False, verbose_name="ID")),
+                ("value", models.PositiveBigIntegerField()),
+            ],
         ),
     ]

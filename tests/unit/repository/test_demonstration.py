@@ -12,12 +12,15 @@ import threading
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 from urllib.parse import parse_qs
 
 import pytest
 
 from demonstration.cluster_view import CUT_OFF, ClusterView
 from demonstration.page_server import PageServer
+from demonstration.writers import AFTER_FAULT, Tally
 from nodes import cluster
 
 
@@ -117,6 +120,28 @@ def test_each_sent_write_is_in_one_total(databases: Databases) -> None:
     databases.view.count()
     state = databases.view.as_json()
     assert [state[name] for name in ("sent", "acknowledged", "refused", "unknown", "pending")] == [8, 5, 1, 1, 1]
+
+
+def test_the_report_on_a_fault_counts_the_writes_through_survivors(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("demonstration.writers.time", Mock(monotonic=clock))
+    tally = Tally()
+    tally.end(tally.begin("node2"), 503)
+    interrupted = tally.begin("node2")
+    tally.report_on("node1 killed", ["node2", "node3"])
+    tally.end(tally.begin("node1"), None)
+    for status in (201, 503, 504, None):
+        tally.end(tally.begin("node3"), status)
+    clock.return_value = AFTER_FAULT + 1
+    tally.end(tally.begin("node3"), 503)
+
+    def shown() -> list[object]:
+        report: Any = tally.as_json()["last_fault"]
+        return [report[name] for name in ("saved", "failed", "waited", "pending", "is_complete")]
+
+    assert shown() == [1, 3, 0, 1, False]
+    tally.end(interrupted, 502)
+    assert shown() == [2, 3, 1, 0, True]
 
 
 def test_a_lost_write_is_shown(databases: Databases) -> None:
