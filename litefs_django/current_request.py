@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.utils import OperationalError
 
@@ -40,6 +40,14 @@ class ViewTransaction(Enum):
     WRITES = auto()  # takes it at its first statement
 
 
+class Marker(NamedTuple):
+    """The row that shows the commits of a forwarded request (db/backends/sqlite3/writing/request_ids.py)."""
+
+    key: str  # the request's id, followed by `receiver_key`
+    is_repeated: bool
+    is_saved: bool  # False if the commits may lack all of the visitor's changes
+
+
 # The method and the route of each view that was expected to read, but has written in that transaction.
 _writing_views: set[tuple[str | None, str]] = set()
 
@@ -65,6 +73,16 @@ class RequestState:
         self.skips_optional_writes = skips_optional_writes
         # True if a former primary has got the request, and has not responded. It must not write again.
         self.may_have_run = False
+        # The id that the commits of a forwarded request store (forwarding/repeating.py), or "".
+        self.id = ""
+        # True if a former primary has got the request, and has saved nothing.
+        self.is_repeated = False
+        # False once a function with @never_repeat has begun.
+        self.may_repeat = True
+        # True for the call of a function with @runs_on_primary, which has no view.
+        self.is_call = False
+        # Identifies the receiver of request_started that runs now, or is "".
+        self.receiver_key = ""
         # The aliases where ATOMIC_REQUESTS has begun a transaction, and those whose transaction should only read.
         self.begun_views: set[str] = set()
         self.begun_without_lock: set[str] = set()
@@ -124,6 +142,11 @@ class RequestState:
 
     def stop_for_side_effect(self) -> ForwardRequest:
         return self.stop(OperationalError("Hooks and mails are left to the primary."), StopReason.OPTIONAL)
+
+    def marker(self, *, has_saved_rows: bool) -> Marker:
+        """Return the marker for a commit. `has_saved_rows` means that it certainly has the site's own rows."""
+        has_reached_view = self.is_call or (self.request is not None and self.request.resolver_match is not None)
+        return Marker(self.id + self.receiver_key, self.is_repeated, has_saved_rows and has_reached_view)
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)
@@ -240,6 +263,21 @@ def leave_to_primary(message: str) -> None:
     if state is None or state.has_written or state.skips_optional_writes:
         return
     raise state.stop(OperationalError(message), StopReason.OPTIONAL)
+
+
+def forbid_repeat() -> None:
+    """Let the current request never start again. Stop it if an earlier run may have got this far."""
+    state = get()
+    if state is None:
+        return
+    raise_if_forwarding()
+    state.may_repeat = False
+    if state.is_repeated or state.may_have_run:
+        error = OperationalError("It has @never_repeat, and a former primary may have run it.")
+        raise state.stop(error, StopReason.NODE)
+    if conf.is_enabled():
+        # A planned change of the primary then waits for the request.
+        state.record_write()
 
 
 def may_have_run() -> bool:

@@ -18,7 +18,7 @@ from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.system import file_lock
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.reading import read_lock
-from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
 from litefs_django.monitoring import query_metrics  # noqa: F401  # its receiver and its wrapper are interrupted, too
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
@@ -131,6 +131,11 @@ def returning(site: Site) -> None:
     execute(site.connection, f"{BOTH} RETURNING value")
 
 
+def forwarded(site: Site) -> None:
+    """The test gives the request an id, so the statement runs in a transaction of the backend."""
+    returning(site)
+
+
 def many(site: Site) -> None:
     with site.connection.cursor() as cursor:
         cursor.executemany(f"{BOTH} WHERE %s", [[0], [1]])
@@ -203,7 +208,7 @@ def read_in_block(site: Site) -> None:
 Work = Callable[[Site], None]
 # The work, and what it adds to the counters.
 ON_PRIMARY: dict[Work, int] = {
-    **dict.fromkeys([single, returning, many, in_group, after_waiting, block], 1),
+    **dict.fromkeys([single, returning, forwarded, many, in_group, after_waiting, block], 1),
     **dict.fromkeys([failing, rolled_back, partly_rolled_back, closed_in_transaction], 0),
     **dict.fromkeys([opened_and_closed, reused, read], 0),
 }
@@ -232,6 +237,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
             counters.other_writer() if work is after_waiting else nullcontext(),
             current_request.track_request(None, skips_optional_writes=False) as request,
         ):
+            request.id = request_ids.new_id() if work is forwarded else ""
             has_returned = interrupter.run(lambda: work(counters))
         with interrupter.naming_the_point():
             if has_returned and ON_PRIMARY[work]:  # the error of a metric is ignored

@@ -24,8 +24,9 @@ from django.db.backends.signals import connection_created
 from django.db.models import F
 from django.db.utils import ConnectionHandler
 
-from litefs_django import metrics
+from litefs_django import current_request, metrics
 from litefs_django.db.backends.sqlite3 import pool
+from litefs_django.db.backends.sqlite3.writing import request_ids
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
 from tests.support.project.models import Author, Book
@@ -83,7 +84,10 @@ class Program:
         connection_created.connect(self.prepare)
         with closing(self.db), closing(sqlite3.connect(self.path, timeout=60)) as self.observer:
             for step in self.chance.choices(steps, [9, 6, 6, 3, 2, 1, 1], k=STEPS):
-                self.attempt(step)
+                with current_request.track_request(None, skips_optional_writes=False) as request:
+                    # Half of the threads run forwarded requests, whose commits store an id.
+                    request.id = request_ids.new_id() if self.number % 2 else ""
+                    self.attempt(step)
                 self.look()
         connection_created.disconnect(self.prepare)
         self.seen += [query["sql"] for query in self.db.queries]
@@ -179,7 +183,9 @@ def create_schema(connection: Any) -> None:
 
 def dump(path: Path) -> dict[str, list[Any]]:
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
-        names = database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+        names = database.execute(
+            "SELECT name FROM sqlite_master WHERE type = 'table' AND name != 'litefs_requests'"
+        ).fetchall()
         return {name: sorted(database.execute(f"SELECT * FROM {name}"), key=repr) for (name,) in names}
 
 

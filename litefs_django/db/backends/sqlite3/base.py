@@ -39,6 +39,7 @@ from litefs_django.db.backends.sqlite3.error_handling import (
 )
 from litefs_django.db.backends.sqlite3.features import DatabaseFeatures
 from litefs_django.db.backends.sqlite3.interrupted_steps import InterruptibleWrapper
+from litefs_django.db.backends.sqlite3.introspection import DatabaseIntrospection
 from litefs_django.db.backends.sqlite3.operations import DatabaseOperations
 from litefs_django.db.backends.sqlite3.retrying import RetryingCursor, RetryingDebugCursor
 from litefs_django.db.handed_out.schema_changes import DatabaseSchemaEditor
@@ -87,6 +88,7 @@ class DatabaseWrapper(InterruptibleWrapper):
     client_class = DatabaseClient
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
+    introspection_class = DatabaseIntrospection
     ops_class = DatabaseOperations
     SchemaEditorClass = DatabaseSchemaEditor
 
@@ -94,7 +96,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         """Keep the parts of a backend that follows this one in the base classes (docs/reference/backend.md)."""
         super().__init_subclass__(**kwargs)
         backends = [parent for parent in cls.__bases__ if issubclass(parent, base.DatabaseWrapper)]
-        for name in ("creation_class", "features_class", "ops_class", "SchemaEditorClass"):
+        for name in ("creation_class", "features_class", "introspection_class", "ops_class", "SchemaEditorClass"):
             if getattr(cls, name) is getattr(DatabaseWrapper, name) and name not in vars(cls):
                 setattr(cls, name, _combine([getattr(backend, name) for backend in backends]))
         added = [parent for parent in cls.__mro__ if parent not in DatabaseWrapper.__mro__]

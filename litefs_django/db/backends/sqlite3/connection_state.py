@@ -120,7 +120,7 @@ class Counters:
     def add(self, rowid: int | None, changes: int, total_changes: int) -> int:
         """Count a statement that has run on another connection. Return last_insert_rowid()."""
         if rowid is None:
-            current = self._read() if self.pending is None else self.pending
+            current = self.read() if self.pending is None else self.pending
             rowid = int(current[0])
         self.pending = (rowid, changes)
         self.offset += total_changes
@@ -135,8 +135,10 @@ class Counters:
             self.are_zero = True
 
     def apply(self) -> None:
-        """Set SQLite's own counters to the pending values."""
-        if self.pending is not None and self.pending != self._read():
+        """Set SQLite's own counters to the pending values. That would commit a transaction, so wait for its end."""
+        if self._connection.in_transaction:
+            return
+        if self.pending is not None and self.pending != self.read():
             total = self.total_changes()
             try:
                 sqlite3.Cursor(self._connection).executescript(_script_for_counters(*self.pending))
@@ -150,5 +152,6 @@ class Counters:
                 self.offset += total - self.total_changes()
         self.pending = None
 
-    def _read(self) -> Any:
+    def read(self) -> Any:
+        """Return SQLite's own last_insert_rowid() and changes()."""
         return sqlite3.Cursor(self._connection).execute("SELECT last_insert_rowid(), changes()").fetchone()

@@ -138,25 +138,33 @@ class GuardedCursor(sqlite3.Cursor):
                 self._overrides = {}
                 # A statement with RETURNING commits when its last row is fetched, which must happen under the commit
                 # lock.
-                if not connection.in_transaction and self.description is not None:
+                if connection.commits_each_statement and self.description is not None:
                     self._rows = deque(fetchall())
             except BaseException as error:
                 if hasattr(error, "sqlite_errorcode"):
                     raise
                 # The error is Python's: a row cannot be converted, or a signal has arrived.
                 was_running = self._end_statement()
-                if not was_running or connection.in_transaction:
+                if not was_running or not connection.commits_each_statement:
                     raise
                 # Ending the statement has committed it. Raise the error only after the commit is confirmed.
                 errors.append(error)
 
-        self._run(kind, sql, partial(run_locked, connection.reads.statement_lock, run))
+        last_rowid = self.lastrowid
+        try:
+            self._run(kind, sql, partial(run_locked, connection.reads.statement_lock, run))
+        except sqlite3.IntegrityError:
+            if self.rowcount >= 0:
+                # The statement has succeeded, and then the COMMIT of `marked_commits` has found a violated key.
+                self._overrides = {"rowcount": -1, "lastrowid": self.lastrowid if self.description else last_rowid}
+                self._rows = None
+            raise
         if errors:
             raise errors.pop()
 
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
         if self.connection.setup.is_complete:
-            self.connection.run(kind, statement)
+            self.connection.run(kind, statement, sql)
             return
         has_run = _run_preparation(self.connection, kind, sql, statement)
         if not has_run:

@@ -107,23 +107,23 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     statement can be skipped.
     """
     cause = error.__cause__
-    is_cache_write = isinstance(error, NotPrimaryError) and _is_cache_write(sql)
-    request, reason = _find_request_to_stop(error, alias, is_cache_write=is_cache_write)
+    is_for_cache = isinstance(error, NotPrimaryError) and is_cache_write(sql)
+    request, reason = _find_request_to_stop(error, alias, is_for_cache=is_for_cache)
     if request is not None:
         raise request.stop(error, reason) from cause
     # A replica skips a write of the cache if it cannot forward the request. The cache itself ignores errors of INSERT
     # and UPDATE, but not of DELETE, which removes expired entries.
-    if is_cache_write and sql.startswith("DELETE"):
+    if is_for_cache and sql.startswith("DELETE"):
         return
     raise error from cause
 
 
 def _find_request_to_stop(
-    error: OperationalError, alias: str, *, is_cache_write: bool
+    error: OperationalError, alias: str, *, is_for_cache: bool
 ) -> tuple[RequestState | None, StopReason]:
     """Return the current request, or None if its view has to get the error; and the reason for stopping it."""
     request = current_request.get_forwardable()
-    if is_cache_write:
+    if is_for_cache:
         if request is not None and (request.skips_optional_writes or request.has_written):
             request = None
         return request, StopReason.OPTIONAL
@@ -145,10 +145,15 @@ def _find_request_to_stop(
     return request, StopReason.NODE
 
 
-def _is_cache_write(sql: str) -> bool:
+def is_cache_write(sql: str) -> bool:
     """Return True if Django's database cache writes to its table with this statement."""
+    return written_table(sql) in _cache_tables()
+
+
+def written_table(sql: str) -> str | None:
+    """Return the table that a statement changes, if it has the form that Django gives it."""
     found = _WRITE.match(sql)
-    return found is not None and found[2] in _cache_tables()
+    return None if found is None else found[2]
 
 
 @lru_cache(maxsize=1)

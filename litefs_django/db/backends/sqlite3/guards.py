@@ -55,6 +55,7 @@ from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import Change, RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.group_queue import GroupQueue
+from litefs_django.db.backends.sqlite3.writing.request_ids import MarkedCommits, needs_marker
 from litefs_django.db.backends.sqlite3.writing.standby_wait import UnconfirmedReads
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 
@@ -146,6 +147,10 @@ class ConnectionGuards(sqlite3.Connection):
         self.setup = Setup(self)
         # Corrects last_insert_rowid(), changes() and total_changes() after a group, and after reuse from the pool.
         self.counters = Counters(self)
+        # Stores the id of a forwarded request with its changes.
+        self.marked_commits = MarkedCommits(
+            self.transaction, self.counters, self.reads.statement_lock, database_file.alias
+        )
         super().__init__(*args, **kwargs)
 
         # SQL must see the corrected total, too. The reference is weak, because Python does not collect a cycle that
@@ -164,12 +169,17 @@ class ConnectionGuards(sqlite3.Connection):
         return not self.was_closed_as_stale and _IN_TRANSACTION.__get__(self)
 
     @property
+    def commits_each_statement(self) -> bool:
+        """True outside of the site's transactions."""
+        return not self.in_transaction or self.marked_commits.has_own_transaction
+
+    @property
     def total_changes(self) -> int:
         return self.counters.total_changes()
 
     # Writing.
 
-    def run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+    def run(self, kind: StatementKind, statement: Callable[[], T], sql: str = "") -> T:
         """Return `statement()`, which writes, or begins or ends a transaction. The cursors call this.
 
         Besides sqlite3's errors, raise NotPrimaryError if this node may not write, and CommitOutcomeUnknown if a commit
@@ -177,10 +187,10 @@ class ConnectionGuards(sqlite3.Connection):
         """
         # The watcher cannot read `in_transaction` without blocking, so update its copy after each statement.
         cleanup = self.reads.note_transaction
-        result: T = run_locked(self.operation_lock, run_with_cleanup, cleanup, self._run, kind, statement)
+        result: T = run_locked(self.operation_lock, run_with_cleanup, cleanup, self._run, kind, statement, sql)
         return result
 
-    def _run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+    def _run(self, kind: StatementKind, statement: Callable[[], T], sql: str) -> T:
         if self.was_closed_as_stale:
             self.role.raise_if_stale()
         # A WRITE never leaves a new transaction open. DML does, if autocommit is off.
@@ -200,6 +210,8 @@ class ConnectionGuards(sqlite3.Connection):
             # The statement may also read the counters, so first set the values that a group or the pool has left.
             if self.counters.pending:
                 run_locked(self.reads.statement_lock, self.counters.apply)
+            if request is not None and self.is_writable and needs_marker(request):
+                statement = self.marked_commits.wrap(kind, sql, statement, request)
             return self.transaction.run(kind, statement, [request])
         except sqlite3.OperationalError as error:
             # If the watcher has canceled the statement, raise ReadCanceled instead of SQLite's "interrupted".

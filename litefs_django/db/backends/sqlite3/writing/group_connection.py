@@ -9,9 +9,11 @@ import time
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from litefs_django.current_request import Marker
 from litefs_django.db.backends.sqlite3.connection_state import Counters
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing import request_ids
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit, Requests
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 from litefs_django.exceptions import NotPrimaryError
@@ -91,12 +93,12 @@ class GroupConnection:
     def roll_back(self) -> None:
         self._connection.rollback()
 
-    def run(self, sql: str, parameters: Any) -> Result | None:
+    def run(self, sql: str, parameters: Any, marker: Marker | None) -> Result | None:
         """Run a statement, or undo it and return None. An exception means that the whole transaction is lost."""
         run = self._transaction.run
         run(StatementKind.SAVEPOINT, lambda: self._execute("SAVEPOINT statement"))
         try:
-            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters))
+            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters, marker))
             if self._probe() == self._usual_comparisons:
                 return result
         except _STATEMENT_ERRORS:
@@ -135,7 +137,7 @@ class GroupConnection:
                 return None
             raise
 
-    def _fetch_result(self, sql: str, parameters: Any) -> Result:
+    def _fetch_result(self, sql: str, parameters: Any, marker: Marker | None) -> Result:
         before = self._connection.total_changes
         self._deadline = time.monotonic() + _SLOW
         try:
@@ -144,7 +146,10 @@ class GroupConnection:
         finally:
             self._deadline = math.inf
         rowid = None if cursor.lastrowid == _NO_ROWID else cursor.lastrowid
-        return Result(rows, cursor.description, cursor.rowcount, rowid, self._connection.total_changes - before)
+        changes = self._connection.total_changes - before
+        if marker is not None and changes:
+            request_ids.store(self._connection, self._counters, marker)
+        return Result(rows, cursor.description, cursor.rowcount, rowid, changes)
 
     def _authorize(self, action: int, table: str | None, column: str | None, schema: str | None, _: object) -> int:
         """Let the site's statements use only the rows of the database."""

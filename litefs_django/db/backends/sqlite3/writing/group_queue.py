@@ -17,9 +17,11 @@ from typing import Any
 from litefs_django import current_request, metrics
 from litefs_django._litefs.system.file_lock import GIVE_UP_INTERVAL
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup, start_thread
+from litefs_django.current_request import Marker
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
+from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write, needs_marker
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
 
@@ -64,6 +66,9 @@ class Statement:
         self.sql = sql
         self.parameters = parameters
         self.request = current_request.get()
+        self.marker: Marker | None = None
+        if self.request is not None and needs_marker(self.request):
+            self.marker = self.request.marker(has_saved_rows=not is_side_write(sql))
         self.began = time.monotonic()
         self.result: Result | None = None
         self.outcome: Commit | CommitOutcomeUnknown | None = None
@@ -228,7 +233,7 @@ class GroupQueue:
                 # BEGIN has already recorded the wait of the first statement.
                 if len(taken) > 1:
                     metrics.observe_duration(metrics.writer_lock_wait, statement.began, self._alias)
-                statement.result = connection.run(statement.sql, statement.parameters)
+                statement.result = connection.run(statement.sql, statement.parameters, statement.marker)
             is_usable = self._commit(connection, [each for each in taken if each.result is not None])
         finally:
             if is_usable and time.monotonic() < connection.opened_at + _LIFETIME:

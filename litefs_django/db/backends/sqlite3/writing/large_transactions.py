@@ -66,8 +66,8 @@ class SpillGuard:
         self._wal_index = wal_index
         # True if the transaction may no longer spill.
         self._is_forbidden = False
-        # True if side effect 1 of the module's docstring is possible.
-        self._has_rolled_back = False
+        # True if a part of the transaction was undone. Side effect 1 of the module's docstring is then possible.
+        self.has_rolled_back = False
         # True if side effect 2 is possible.
         self._is_damaged = False
         self._buffer: Buffer | None = None
@@ -93,7 +93,7 @@ class SpillGuard:
 
     def roll_back_part(self) -> None:
         """Record a ROLLBACK TO."""
-        self._has_rolled_back = True
+        self.has_rolled_back = True
 
     def run(self, statement: Callable[[], T]) -> T:
         """Run a statement inside a transaction, and record if it fails."""
@@ -105,7 +105,7 @@ class SpillGuard:
             # handler at the next call. So no call may precede these three assignments.
             was_damaged = self._is_damaged
             self._is_damaged = _HAS_WRONG_CHECKSUMS
-            self._has_rolled_back = True
+            self.has_rolled_back = True
 
             may_have_spilled = not self._is_forbidden and thread_time() - began >= _MIN_CPU_SECONDS
             is_at_risk = _HAS_WRONG_CHECKSUMS and may_have_spilled and self._connection.in_transaction
@@ -117,7 +117,7 @@ class SpillGuard:
     def prepare_commit(self) -> None:
         """Extend the database to the highest page that was spilled. Raise OperationalError if LiteFS cannot commit."""
         self._flush()
-        if not self._has_rolled_back:
+        if not self.has_rolled_back:
             return
         # The files of a LiteFS that has stopped cannot be read.
         self._role.check()
@@ -146,7 +146,7 @@ class SpillGuard:
             # The site's authorizer can refuse the PRAGMA. The transaction has ended anyway.
             with suppress(sqlite3.Error):
                 self.limit()
-        self._is_forbidden = self._has_rolled_back = self._is_damaged = False
+        self._is_forbidden = self.has_rolled_back = self._is_damaged = False
 
     def _flush(self) -> None:
         if self._buffer is not None:

@@ -98,7 +98,7 @@ class Transaction:
         if not self._role.is_writable:
             return self._run_on_replica(kind, statement)
         statement = partial(self._run_watched, statement)
-        if self.locks.has_commit_lock and self._commits_itself(kind) and self._is_nested():
+        if self.locks.has_commit_lock and self.commits_itself(kind) and self._is_nested():
             # A function that SQLite calls inside another write runs this one; they commit together.
             return statement()
         earlier = self.confirmation.pending
@@ -117,7 +117,11 @@ class Transaction:
             statement = partial(self._run_watched, lock_database)
             run_with_cleanup(self._end_statement, self._begin, StatementKind.BEGIN_WRITE, statement)
 
-    def _commits_itself(self, kind: StatementKind) -> bool:
+    def may_commit(self, kind: StatementKind) -> bool:
+        """Return True for COMMIT, and for a RELEASE that may end the transaction."""
+        return kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint)
+
+    def commits_itself(self, kind: StatementKind) -> bool:
         """Return True for a write in autocommit mode. Even with autocommit off, sqlite3 adds BEGIN only before DML."""
         if self.connection.in_transaction:
             return False
@@ -152,7 +156,7 @@ class Transaction:
             self.spill_guard.close_buffer()
             self._changes_before = None
             self._began_with_savepoint = kind is StatementKind.SAVEPOINT
-        if kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint):
+        if self.may_commit(kind):
             return self._commit(statement, requests)
         if kind is StatementKind.SAVEPOINT:
             self.spill_guard.begin_savepoint()
@@ -162,7 +166,7 @@ class Transaction:
             return statement()
         if self.connection.in_transaction:
             return self._write(statement)
-        if self._commits_itself(kind):
+        if self.commits_itself(kind):
             return self._write_and_commit(statement, requests)
         return self._begin(kind, statement)
 
