@@ -5,17 +5,19 @@ The view decorators accept sync and async functions and class-based views: `@wri
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from functools import wraps
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial, wraps
 from inspect import iscoroutine
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from django.db import OperationalError
 from django.utils.asyncio import async_unsafe
 from django.utils.decorators import method_decorator
 
-from litefs_django import conf, current_request
+from litefs_django import conf, current_request, node
+from litefs_django.current_request import StopReason
 from litefs_django.forwarding import function_calls, read_or_write
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -35,17 +37,36 @@ def reads(view: View) -> View:
 
 def handles_not_primary(view: View) -> View:
     """Raise NotPrimaryError when this function writes on a replica, instead of forwarding the request."""
-    if isinstance(view, type):
-        decorated: Any = method_decorator(handles_not_primary, name="dispatch")(view)
-        return decorated  # type: ignore[no-any-return]
-    return _with_context(view, current_request.without_forwarding)  # type: ignore[no-any-return]
+    return _in_context(view, current_request.without_forwarding)
+
+
+def never_repeat(view: View) -> View:
+    """Start the view at most once for each request, even if the primary fails. Use it for views that charge a card.
+
+    After a failure, the visitor is then asked to check the result. It also works below @runs_on_primary.
+    """
+    decorated = _in_context(view, _only_once)
+    read_or_write.mark_view(decorated, read_or_write.WRITES)
+    return decorated
+
+
+@contextmanager
+def _only_once() -> Iterator[None]:
+    state = current_request.get()
+    # The middleware does not see the mark of a method, or of a function that a view calls.
+    may_be_on_replica = state is not None and not state.is_write and not state.has_written
+    if state is not None and may_be_on_replica and not node.is_primary():
+        raise state.stop(OperationalError("Only the primary runs a function with @never_repeat."), StopReason.NODE)
+    current_request.forbid_repeat()
+    yield
 
 
 def runs_on_primary(function: Callable[P, T]) -> Callable[P, T]:
     """Run the function on the primary, also if a WebSocket consumer, a stream or a thread calls it on a replica.
 
     The arguments and the result are converted to JSON and back, on every node and in tests. Raise NotPrimaryError if
-    there is no primary within FORWARDING_TIMEOUT, and CommitOutcomeUnknown if the primary fails during the call.
+    there is no primary within FORWARDING_TIMEOUT, and CommitOutcomeUnknown or its subclass ResultLost if the primary
+    fails, and the function cannot run again.
     """
     if iscoroutinefunction(function) or not function.__qualname__.isidentifier() or function.__module__ == "__main__":
         raise TypeError(
@@ -82,6 +103,13 @@ def _marked(view: View, mark: str) -> View:
     marked: Any = view if isinstance(view, type) else _with_context(view, nullcontext)
     read_or_write.mark_view(marked, mark)
     return marked  # type: ignore[no-any-return]
+
+
+def _in_context(view: View, context: Callable[[], AbstractContextManager[None]]) -> View:
+    decorate: Any = partial(_with_context, context=context)
+    if isinstance(view, type):
+        decorate = method_decorator(decorate, name="dispatch")
+    return decorate(view)  # type: ignore[no-any-return]
 
 
 def _with_context(view: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:

@@ -40,6 +40,10 @@ class CommitOutcomeUnknown(_ErrorWithAlias):
     """The backend could not confirm a commit, which may or may not have succeeded. Check before you retry."""
 
 
+class ResultLost(CommitOutcomeUnknown):
+    """A function with @runs_on_primary has saved its first commit, but the primary failed before it sent the result."""
+
+
 class ReadCanceled(_ErrorWithAlias):
     """The read blocked replication for too long, or a new primary. Use shorter transactions, or read on the primary."""
 

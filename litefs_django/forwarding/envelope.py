@@ -18,7 +18,7 @@ import zlib
 from typing import Any
 
 from litefs_django.forwarding.headers import Headers
-from litefs_django.forwarding.signing import SignedParts, Signer
+from litefs_django.forwarding.signing import Delivery, DeliveryKind, SignedParts, Signer
 
 ENVELOPE = "Litefs-Django-Envelope"
 
@@ -26,6 +26,9 @@ ENVELOPE = "Litefs-Django-Envelope"
 _MAX_LENGTH = 8000
 # Characters. A longer value is replaced by its length and digest, which are shorter.
 _LONG = 64
+# The id is listed among the headers, in the form of a long value. Format 7 takes it for one that has changed on the
+# way, and refuses the request. So no node runs a request without storing its id.
+_DELIVERY = "litefs-django-delivery"
 
 
 class ChangedInTransit(Exception):
@@ -41,10 +44,13 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
             return value
         return [len(value), _digest(value)]
 
+    headers = [(name, shortened(value)) for name, value in parts.headers]
+    if parts.delivery is not None:
+        headers.append((_DELIVERY, [0, " ".join(parts.delivery)]))
     content = {
         "target": shortened(parts.target),
         "host": parts.host,
-        "headers": [(name, shortened(value)) for name, value in parts.headers],
+        "headers": headers,
         "variables": parts.variables,
     }
     serialized = json.dumps(content, separators=(",", ":")).encode()
@@ -61,6 +67,11 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
     sealed = envelope.replace(",", "").replace(" ", "")
     compressed = signer.decrypt(sealed, hop)
     content = json.loads(zlib.decompress(compressed, _RAW))
+    delivery = None
+    if content["headers"] and content["headers"][-1][0] == _DELIVERY:
+        _, (_, value) = content["headers"].pop()
+        request_id, kind = value.split()
+        delivery = Delivery(request_id, DeliveryKind(kind))
     headers = dict(received.headers)
     return SignedParts(
         method=received.method,
@@ -68,6 +79,7 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
         host=content["host"],
         headers=[(name, _original(value, headers.get(name, ""))) for name, value in content["headers"]],
         variables=content["variables"],
+        delivery=delivery,
     )
 
 

@@ -6,7 +6,7 @@ Projects can override the page with a template `litefs_django/503.html` (or anot
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.template import Context, Engine, TemplateDoesNotExist, loader
@@ -75,6 +75,14 @@ UNKNOWN = ErrorPage(
     504,
     "No response in time",
     "Your changes may or may not have been saved. Check them before you try again.",
+)
+# The sender does not show this one, but asks the next primary (repeating.py).
+OPEN = replace(UNKNOWN)
+SAVED = ErrorPage(
+    502,
+    "Saved",
+    "Your changes were saved, at least in part, but the server failed before it could show the result. Check them "
+    "instead of sending them again.",
 )
 LOOP = ErrorPage(508, "Loop detected", "The request was forwarded to the wrong node.")
 

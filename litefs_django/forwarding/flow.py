@@ -12,7 +12,7 @@ transactions a moment later. Any node may get any request, and the roles can cha
 No request may save its data twice. So a stopped view starts again only if it has certainly committed nothing.
 
 A node that gets a forwarded write, but cannot save it, returns a *refusal*. That signed response means "nothing was
-done", so the sender can look for the primary again.
+done", so the sender can look for the primary again. If no answer comes at all, repeating.py decides what follows.
 
 The same code serves WSGI and ASGI, so the functions are generators. `result = yield SomeStep(...)` lets flow_runner.py
 do something that blocks, in this thread or with `await`. Read `yield` and `yield from` like `await`, and `Steps[X]` as
@@ -44,6 +44,7 @@ from litefs_django.forwarding import (
     read_your_writes,
     receivers,
     receiving,
+    signing,
     stale_responses,
     writing_views,
 )
@@ -95,23 +96,32 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
     if not function_calls.is_own(request):
         # The call of a function is no request of the site, so its receivers must not record it.
         is_call = flow.request.path_info == function_calls.PATH
-        # A primary that has not responded may have run the request, and with it the receivers.
-        has_run_only_here = flow.has_run_here and not flow.forwarder.is_outcome_unknown
-        receivers.watch(response, flow.request, may_write=has_run_only_here and not is_call)
+        receivers.watch(response, flow.request, may_write=flow.has_run_only_here and not is_call)
     return response
 
 
 def _respond(flow: _Flow) -> Steps[HttpResponseBase]:
     try:
-        return (yield from flow.respond())
+        response = yield from flow.respond()
     except Abort as abort:
-        page = abort.page
+        response = yield from _respond_with_error(flow, abort.page)
     except MalformedRequest:
-        page = error_pages.MALFORMED
+        response = yield from _respond_with_error(flow, error_pages.MALFORMED)
+    if flow.sender_can_repeat:
+        response.setdefault(signing.OUTCOME, signing.FINAL)
+    return response
+
+
+def _respond_with_error(flow: _Flow, page: ErrorPage) -> Steps[HttpResponseBase]:
     flow.wait.end()
+    if page.can_retry and flow.may_have_run_before:
+        # The page would say that nothing was saved.
+        page = error_pages.UNKNOWN
     request = flow.original.request
     response = page.response(request)
-    if not function_calls.is_own(request):
+    if page is error_pages.OPEN and flow.sender_can_repeat:
+        receiving.mark_for_retry(response, flow.original)
+    elif not function_calls.is_own(request):
         yield RunSync(partial(log.log_response_or_print, request, response))
     return response
 
@@ -143,12 +153,23 @@ class _Flow:
         self.skips_optional_writes = False
         # True if this node lacks a write of the client, and no primary has responded.
         self.lacks_clients_writes = False
-        # True once the view has returned the response.
-        self.has_run_here = False
+        # True once the view has returned the response, unless a primary that has not responded may have run it, too.
+        self.has_run_only_here = False
         for name in receivers.have_written(original.request):
             original.side_effects.add(name)
         original.side_effects.can_travel = settings.forwarding == "forward"
         self.has_logged_error = False
+
+    @property
+    def sender_can_repeat(self) -> bool:
+        return self.was_forwarded and self.original.delivery is not None
+
+    @property
+    def may_have_run_before(self) -> bool:
+        """True if a primary has got the request, and has not responded."""
+        delivery = self.original.delivery
+        is_sent_again = delivery is not None and delivery.kind is not signing.DeliveryKind.FIRST
+        return is_sent_again or self.forwarder.repeats.is_unanswered
 
     def respond(self) -> Steps[HttpResponseBase]:
         if self.was_forwarded:
@@ -238,7 +259,7 @@ class _Flow:
             # No other node has answered. Reads must work without a primary, even if their data is older.
             self.request = self.original.copy()
             self.lacks_clients_writes = not has_clients_writes
-            self.skips_optional_writes = self.lacks_clients_writes or self.forwarder.is_outcome_unknown
+            self.skips_optional_writes = self.lacks_clients_writes or self.may_have_run_before
         return (yield from self._run_here())
 
     def _run_here(self) -> Steps[HttpResponseBase]:
@@ -250,10 +271,10 @@ class _Flow:
             began = time.monotonic()
             lag = yield from _find_lag()
             attempt = yield from self._next_attempt(lag)
-            response, state = yield from run_view(self.request, self.wait, attempt)
+            response, state = yield from run_view(self.request, self.wait, attempt, self.original.delivery)
             self._remember_view(state, began)
             if response is not None:
-                self.has_run_here = True
+                self.has_run_only_here = not state.may_have_run
                 # A streaming response reads later, so its read can still be canceled.
                 long_views.watch(self.request, response, began)
                 yield from self.cookie.update(response, state)
@@ -275,8 +296,9 @@ class _Flow:
             self.request = self.original.copy()
 
     def _next_attempt(self, lag: float) -> Steps[Attempt]:
-        # A primary that has not responded may have run the hooks, and sent the mails.
-        defers_side_effects = self.forwarder.is_outcome_unknown
+        # Without the id, this attempt cannot tell what a silent primary has done: writes, hooks or mails.
+        may_have_run = self.may_have_run_before and self.original.delivery is None
+        defers_side_effects = may_have_run
         if not self.original.side_effects.can_travel and not self.skips_optional_writes:
             is_primary = yield ReadMount(node.is_primary)
             defers_side_effects = not is_primary
@@ -285,7 +307,7 @@ class _Flow:
         return Attempt(
             is_write=self.is_write,
             may_answer_saved=self.is_write or is_forwarded_for_write,
-            may_have_run=self.forwarder.is_outcome_unknown,
+            may_have_run=may_have_run,
             defers_side_effects=defers_side_effects,
             expects_stop=self._needs_primary_for_session,
             skips_optional_writes=self.skips_optional_writes,
@@ -320,10 +342,13 @@ class _Flow:
 
     def _check_can_restart(self, state: RequestState) -> None:
         """Raise Abort if running the request again, here or on the primary, could write the same data twice."""
+        if not state.may_repeat and not state.written:
+            raise Abort(error_pages.UNKNOWN)
         if state.has_written:
             raise Abort(error_pages.PARTLY_SAVED)
-        # `try_once` has sent the request before this attempt, and got no response. The primary may have saved it.
-        if self.forwarder.is_outcome_unknown:
+        # `try_once` has sent the request before this attempt, and got no response. Only a write leaves an id behind.
+        can_ask_primary = state.reason is StopReason.NODE and self.forwarder.repeats.is_possible
+        if state.may_have_run and not can_ask_primary:
             raise Abort(error_pages.UNKNOWN)
 
     def _forward_or_skip_optional_writes(self) -> Steps[HttpResponseBase | None]:

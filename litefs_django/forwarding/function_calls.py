@@ -21,6 +21,7 @@ from django.core import signing
 from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest, HttpResponse, HttpResponseForbidden
+from django.http.response import HttpResponseBase
 
 from litefs_django import conf
 
@@ -95,6 +96,11 @@ def respond(request: HttpRequest) -> HttpResponse:
         response = HttpResponse(json.dumps({"error": _describe(error)}), content_type=CONTENT_TYPE)
         response.error = error  # type: ignore[attr-defined]  # for a caller in this process
         return response
+
+
+def has_failed(response: HttpResponseBase) -> bool:
+    """Return True for a response of `respond` with an exception."""
+    return hasattr(response, "error")
 
 
 def result_of(body: bytes) -> Any:

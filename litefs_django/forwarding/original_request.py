@@ -25,7 +25,7 @@ from litefs_django.forwarding import error_pages, headers
 from litefs_django.forwarding.body import Body, UnclosedFile, read_length, read_to_end, store
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.headers import Headers
-from litefs_django.forwarding.signing import Hop, SignedParts
+from litefs_django.forwarding.signing import Delivery, Hop, SignedParts
 from litefs_django.side_effects import SideEffects
 
 _OURS = "HTTP_LITEFS_DJANGO_"
@@ -53,7 +53,8 @@ class OriginalRequest(ABC):
     chunked body until `read_small_body` has run.
 
     `is_long_read` is True if the request goes to the primary only because a replica would cancel its reads.
-    `view_reads` is True if it goes there for any other reason than a write of the view itself.
+    `view_reads` is True if it goes there for any other reason than a write of the view itself. `delivery` has the id
+    with which the request is sent, or runs here.
     """
 
     client: str
@@ -61,6 +62,7 @@ class OriginalRequest(ABC):
     length: int
     is_long_read = False
     view_reads = False
+    delivery: Delivery | None = None
     _file: IO[bytes] | None = None
     _body: Body | None = None
 
@@ -92,6 +94,7 @@ class OriginalRequest(ABC):
             host=headers.checked_host(self._host),
             headers=headers.request_headers(self._headers()),
             variables=variables,
+            delivery=self.delivery,
         )
 
     def restore(self, hop: Hop, parts: SignedParts) -> None:
@@ -99,6 +102,7 @@ class OriginalRequest(ABC):
         self.is_long_read = parts.variables.pop(_LONG_READ, None) is not None
         self.view_reads = parts.variables.pop(_VIEW_READS, None) is not None
         self.side_effects.merge(parts.variables.pop(_SIDE_EFFECTS, ""))
+        self.delivery = parts.delivery
         request: Any = self.request
         # The constructor resets these two, but the body has been received already.
         stream = request._stream

@@ -27,7 +27,7 @@ from litefs_django.forwarding import cache_changes, long_views
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.other_middleware import is_forward_request
 from litefs_django.forwarding.signing import HOP
-from litefs_django.side_effects import name_of
+from litefs_django.side_effects import SideEffects, name_of
 
 Receiver = Callable[..., Any]
 # Gets a receiver and its arguments. The block calls the receiver, if the value is True.
@@ -145,7 +145,12 @@ def run_postponed(request: HttpRequest, state: RequestState) -> None:
         if state.side_effects.skip(name):
             continue
         call = async_to_sync(receiver) if iscoroutinefunction(receiver) else receiver
+        # If the primary fails after a commit of the receiver, this key tells the next one to skip it.
+        done = SideEffects(str(state.side_effects))
+        done.add(name)
+        state.receiver_key = str(done)
         call(signal=request_started, sender=sender, **{key: variables})
+        state.receiver_key = ""
         if state.stopped_by is not None:  # the receiver has caught ForwardRequest
             return
         if state.has_written and state.side_effects.can_travel:

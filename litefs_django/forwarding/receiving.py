@@ -130,11 +130,17 @@ def refuse(
     elif status is not None:
         response.status_code = status
     response[signing.REFUSAL] = signing.get_signer(settings.secrets).sign_refusal(original.hop)
+    mark_for_retry(response, original)
+    return response
+
+
+def mark_for_retry(response: HttpResponse, original: OriginalRequest) -> None:
+    """Add what the sender needs to send the request again."""
+    response[signing.OUTCOME] = signing.OPEN
     if done := str(original.side_effects):
         response[signing.SIDE_EFFECTS] = done
     # Django would log an error, but the sender tries again.
     response._has_been_logged = True  # type: ignore[attr-defined]
-    return response
 
 
 def record(directory: Path, nonce: str, until: float) -> bool:

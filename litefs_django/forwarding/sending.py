@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django import metrics, node
+from litefs_django._litefs import overload
 from litefs_django._litefs.config.own_litefs import missing_route
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
@@ -21,7 +23,8 @@ from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
 from litefs_django.forwarding.receiving import DISK_FULL_STATUS, VALUE_CHANGED_STATUS
-from litefs_django.forwarding.slow_responses import Extension
+from litefs_django.forwarding.repeating import Repeats
+from litefs_django.forwarding.slow_responses import PROXY_ERRORS, Extension, has_reacted
 from litefs_django.forwarding.transport import (
     CONNECT_TIMEOUT,
     ConnectionLost,
@@ -46,8 +49,7 @@ _changed_on_way: set[str] = set()
 class Forwarder:
     """Sends one request to the primary.
 
-    `error_page` is the response if no primary accepts the request. `is_outcome_unknown` is True after the connection to
-    the primary broke during `try_once`: the primary may have processed the request.
+    `error_page` is the response if no primary accepts the request.
     """
 
     def __init__(self, settings: LiteFSSettings, original: OriginalRequest, wait: Wait) -> None:
@@ -55,7 +57,7 @@ class Forwarder:
         self.original = original
         self.wait = wait
         self.error_page = error_pages.NOT_AVAILABLE
-        self.is_outcome_unknown = False
+        self.repeats = Repeats(settings)
         # Well below the timeout for a response, to be sure that nothing was sent.
         self._connect_timeout = min(CONNECT_TIMEOUT, settings.forwarding_timeout / 2)
         self._began = time.monotonic()
@@ -68,7 +70,7 @@ class Forwarder:
     def forward(self, primary: Node | None = None) -> Steps[HttpResponseBase | None]:
         """Return the primary's response; None if this node is the primary. `primary` is tried first.
 
-        Raise Abort if no primary accepts the request within FORWARDING_TIMEOUT, or if the connection breaks.
+        Raise Abort if no primary accepts the request within FORWARDING_TIMEOUT, or if nobody can tell if it is saved.
         """
         if self.settings.forwarding == "forward":
             yield from self.receive_body()
@@ -76,20 +78,20 @@ class Forwarder:
         while True:
             if primary is None:
                 primary = yield from self._find_primary()
-            if self.is_this_node(primary):
+            if primary is None:
+                self.repeats.record_unavailable()
+            elif self.is_this_node(primary):
+                self.original.delivery = self.repeats.next_delivery(primary.name)
                 return None
-            if primary is not None and not self._has_route(primary):
+            elif not self._has_route(primary):
                 raise Abort(error_pages.NOT_AVAILABLE)
-            if primary is not None and not self.wait.should_skip(primary.name):
+            elif not self.wait.should_skip(primary.name):
                 connect_timeout = min(self._connect_timeout, max(self.wait.left, MIN_CONNECT_TIMEOUT))
-                try:
-                    response = yield from self._send(primary, connect_timeout)
-                except ConnectionLost as error:
-                    request = describe(self.original.request)
-                    logger.warning("%s was sent to %r, which did not respond: %s", request, primary.name, error)
-                    raise Abort(error_pages.UNKNOWN) from None
+                response = yield from self._send(primary, connect_timeout)
                 if response is not None:
                     return response
+                if self.repeats.is_unanswered and not self.repeats.is_possible:
+                    raise Abort(error_pages.UNKNOWN)
             primary = None
             yield from self.pause_or_abort()
 
@@ -102,11 +104,10 @@ class Forwarder:
             return None
         if not self._has_route(primary):
             return None
-        try:
-            return (yield from self._send(primary, self._connect_timeout))
-        except ConnectionLost:
-            self.is_outcome_unknown = True
-            return None
+        response = yield from self._send(primary, self._connect_timeout)
+        # If the view runs here next, this node is a replica, which cannot look for the id.
+        self.original.delivery = None
+        return response
 
     def receive_body(self) -> Steps[None]:
         """Receive the whole body, so that a slow client blocks neither a thread of the primary nor the writer lock."""
@@ -164,7 +165,7 @@ class Forwarder:
             raise Abort(self.error_page)
 
     def _send(self, primary: Node, connect_timeout: float) -> Steps[HttpResponseBase | None]:
-        """Return the response; None if the node cannot be reached, or has refused the request."""
+        """Return the response; None if the node cannot be reached, has refused the request, or has not answered."""
         if self.settings.forwarding == "redirect":
             assert primary.public_url is not None
             url = primary.public_url.rstrip("/") + self.original.signed_parts().target
@@ -172,15 +173,17 @@ class Forwarder:
         if self.settings.forwarding == "replay":
             return HttpResponse(status=409, headers={"fly-replay": f"instance={primary.name}"})
         assert primary.url is not None
+        self.original.delivery = self.repeats.next_delivery(primary.name)
         hop, outgoing = self._outgoing_request(primary, connect_timeout)
         began = time.monotonic()
         try:
             response: PrimaryResponse = yield Forward(outgoing)
-        except ConnectionLost:
-            metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
-            raise
+        except ConnectionLost as error:
+            yield from self._handle_silence(primary, error, began)
+            return None
         except NotSent as error:
             metrics.observe_duration(metrics.forwarded_requests, began, "unreachable")
+            self.repeats.record_unavailable()
             self.wait.unreachable[primary.name] = (
                 f"cannot connect to {primary.name} at {redacted(primary.url)} ({error})"
             )
@@ -190,16 +193,59 @@ class Forwarder:
             self.wait.extend(holds.time_left(self.original.request.META.get("HTTP_X_REQUEST_START", "")))
         # Otherwise, only a signed refusal shows that nothing was done. A view or a proxy may send the same status.
         elif response.refusal is None or not signer.is_refusal(response.refusal, hop):
-            metrics.observe_duration(metrics.forwarded_requests, began, "answered")
-            return response
+            return (yield from self._check_answer(primary, response, began))
         metrics.observe_duration(metrics.forwarded_requests, began, "refused")
         if response.status_code == VALUE_CHANGED_STATUS:
-            # This cannot happen again: the next envelope is whole. Another thread may have received the same refusal.
-            close_resources(response)
-            _changed_on_way.add(primary.name)
+            self._change_envelope(primary, response)
             return (yield from self._send(primary, connect_timeout))
+        self.repeats.record_unavailable()
         self._handle_refusal(primary, response, began)
         return None
+
+    def _change_envelope(self, primary: Node, refusal: PrimaryResponse) -> None:
+        """Prevent this refusal for the next envelope. Another thread may have received the same one. Raise Abort."""
+        close_resources(refusal)
+        if refusal.outcome is not None or self.original.delivery is None:
+            _changed_on_way.add(primary.name)
+        elif self.repeats.is_unanswered:
+            raise Abort(error_pages.UNKNOWN)
+        else:
+            # Format 7 refuses each request with an id in this way (envelope.py).
+            self.repeats.record_old_format(primary.name)
+
+    def _check_answer(self, primary: Node, response: PrimaryResponse, began: float) -> Steps[HttpResponseBase | None]:
+        """Return the response; None if it does not tell the visitor what has become of the request."""
+        # A response without an outcome comes from the server or a proxy, which know nothing about an earlier run.
+        is_usable = not self.repeats.is_unanswered and response.status_code not in PROXY_ERRORS
+        is_final = is_usable if response.outcome is None else response.outcome == signing.FINAL
+        if is_final or self.original.delivery is None:
+            metrics.observe_duration(metrics.forwarded_requests, began, "answered")
+            return response
+        close_resources(response)
+        if response.has_header(overload.HEADER):
+            metrics.observe_duration(metrics.forwarded_requests, began, "refused")
+        elif response.outcome is None:
+            error = ConnectionLost(f"its server or a proxy has sent the status {response.status_code}")
+            yield from self._handle_silence(primary, error, began)
+        else:
+            metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
+            self.original.side_effects.merge(response.side_effects)
+            self._exclude_time_in_view(began)
+            self.repeats.record_open_outcome(self.original.delivery)
+        return None
+
+    def _handle_silence(self, primary: Node, error: ConnectionLost, began: float) -> Steps[None]:
+        metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
+        request = describe(self.original.request)
+        logger.warning("%s was sent to %r, which did not respond: %s", request, primary.name, error)
+        self._exclude_time_in_view(began)
+        has_timed_out = isinstance(error.__cause__, TimeoutError)
+        yield from self.repeats.record_silence(primary, self.original.delivery, has_timed_out=has_timed_out)
+
+    def _exclude_time_in_view(self, began: float) -> None:
+        """Do so only once, or a primary that never answers could keep the request waiting for ever."""
+        if not self.repeats.is_unanswered:
+            self.wait.exclude_time_since(began)
 
     def _outgoing_request(self, primary: Node, connect_timeout: float) -> tuple[str, OutgoingRequest]:
         """Return the value of the HOP header, and the request with it."""
@@ -243,7 +289,10 @@ class Forwarder:
             # A slow view on the primary must not keep other requests from being sent.
             on_connected=self.wait.leave_queue,
             # The former primary may be cut off, or its threads may all wait for this node.
-            should_give_up=OldPrimaryTimeout(lambda: node.has_successor(primary.name)),
+            should_give_up=OldPrimaryTimeout(
+                partial(node.has_successor, primary.name),
+                partial(has_reacted, primary.url, identity) if parts.delivery else None,
+            ),
             extension=self._extension(primary.url, identity),
         )
 

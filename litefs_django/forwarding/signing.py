@@ -18,7 +18,9 @@ import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import lru_cache
+from typing import NamedTuple
 
 from litefs_django._litefs.peers.keys import derive_key
 from litefs_django.forwarding.headers import Headers
@@ -26,6 +28,10 @@ from litefs_django.forwarding.headers import Headers
 HOP = "Litefs-Django-Hop"
 REFUSAL = "Litefs-Django-Refusal"
 SIDE_EFFECTS = "Litefs-Django-Side-Effects"  # of a refused request
+# In the response to a request with an id. OPEN means that the sender has to ask the next primary.
+OUTCOME = "Litefs-Django-Outcome"
+FINAL = "final"
+OPEN = "open"
 
 # Seconds. How long a signature is valid, and how much the nodes' clocks may differ.
 WINDOW = 10.0
@@ -41,12 +47,25 @@ class SignatureError(Exception):
     """The signature is invalid. The message is safe to log."""
 
 
+class DeliveryKind(StrEnum):
+    FIRST = "first"
+    REPEAT = "repeat"  # the view runs unless the request is saved
+    QUESTION = "question"  # the view does not run
+
+
+class Delivery(NamedTuple):
+    """The id of a request, and the reason why it is sent (repeating.py)."""
+
+    id: str
+    kind: DeliveryKind
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignedParts:
     """The parts of a request that its signature covers. `target` is the path with the query string, still quoted.
 
     `headers` contains each name once, in lower case and sorted. `variables` are other values of the application server,
-    by their names in WSGI. Only the envelope protects them.
+    by their names in WSGI. Only the envelope protects them, and `delivery`.
     """
 
     method: str
@@ -54,6 +73,7 @@ class SignedParts:
     host: str
     headers: Headers = field(repr=False)
     variables: dict[str, str] = field(default_factory=dict, repr=False)
+    delivery: Delivery | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,7 @@ LONGEST_WAIT = 88.0
 # Seconds. They do not depend on the timeout: a higher one must get each extension that a lower one gets.
 _SILENCE = 15.0  # without a sign of life, after which the server gets health checks
 _PROBE_TIMEOUT = 5.0
-_PROXY_ERRORS = (502, 504)
+PROXY_ERRORS = (502, 504)
 
 
 class _Probe:
@@ -31,6 +31,7 @@ class _Probe:
 
     def __init__(self, url: str) -> None:
         self.answered_at = -inf
+        self.refused_at = -inf
         self._url = url
         self._running = threading.Lock()
 
@@ -45,8 +46,10 @@ class _Probe:
         try:
             with health_check(self._url, "liveness", timeout, identity) as response:
                 # A server that calls itself unhealthy still finishes its requests.
-                if response.status not in _PROXY_ERRORS:
+                if response.status not in PROXY_ERRORS:
                     self.answered_at = time.monotonic()
+        except ConnectionRefusedError:
+            self.refused_at = time.monotonic()
         except (OSError, HTTPException):
             # Without an answer, the timeouts are not extended.
             pass
@@ -56,6 +59,18 @@ class _Probe:
 
 _get_probe = cache(_Probe)
 os.register_at_fork(after_in_child=_get_probe.cache_clear)
+
+
+def has_reacted(url: str, identity: Identity | None, since: float) -> bool:
+    """Return True if the server has answered or refused a health check since this time.monotonic(). Never block.
+
+    A server that stops refuses new connections, but finishes its requests.
+    """
+    probe = _get_probe(url)
+    if max(probe.answered_at, probe.refused_at) >= since:
+        return True
+    probe.start(identity, _PROBE_TIMEOUT)
+    return False
 
 
 @dataclass(frozen=True, slots=True)

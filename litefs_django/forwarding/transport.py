@@ -13,7 +13,7 @@ from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, Tunnel
 from litefs_django.forwarding import holds
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.headers import Headers, response_headers
-from litefs_django.forwarding.signing import REFUSAL, SIDE_EFFECTS
+from litefs_django.forwarding.signing import OUTCOME, REFUSAL, SIDE_EFFECTS
 
 # Seconds. A node that does not accept the connection has received nothing, so the request can be sent again.
 CONNECT_TIMEOUT = 2.0
@@ -80,13 +80,15 @@ class OutgoingRequest:
 class PrimaryResponse(StreamingHttpResponse):
     """Streams the primary's response, with all headers, even repeated ones.
 
-    `refusal`, `side_effects` and `hold` are the values of this package's headers, which the client does not get.
+    `refusal`, `side_effects`, `outcome` and `hold` are the values of our own headers, which the client does not get.
     """
 
     def __init__(self, body: Iterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]) -> None:
-        self.refusal = next((value for name, value in headers if name.lower() == REFUSAL.lower()), None)
-        self.side_effects = next((value for name, value in headers if name.lower() == SIDE_EFFECTS.lower()), "")
-        self.hold = next((value for name, value in headers if name.lower() == holds.HEADER.lower()), None)
+        by_name = {name.lower(): value for name, value in headers}
+        self.refusal = by_name.get(REFUSAL.lower())
+        self.side_effects = by_name.get(SIDE_EFFECTS.lower(), "")
+        self.outcome = by_name.get(OUTCOME.lower())
+        self.hold = by_name.get(holds.HEADER.lower())
         self.received = response_headers(headers)
         self.body = body
         super().__init__(body, status=status, reason=reason, content_type="")

@@ -20,12 +20,14 @@ from litefs_django import current_request
 from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.writing import standby_wait
-from litefs_django.exceptions import ForwardRequest
+from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest
 from litefs_django.forwarding import cache_changes, error_pages, function_calls, log, receivers
 from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.other_middleware import is_forward_request
+from litefs_django.forwarding.repeating import find_earlier_run
+from litefs_django.forwarding.signing import Delivery, DeliveryKind
 from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.side_effects import SideEffects
@@ -45,7 +47,9 @@ class Attempt:
     side_effects: SideEffects
 
 
-def run_view(request: HttpRequest, wait: Wait, attempt: Attempt) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
+def run_view(
+    request: HttpRequest, wait: Wait, attempt: Attempt, delivery: Delivery | None = None
+) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
     """Return the project's response, and what the request did to the databases.
 
     The response is None if this node could not execute a statement: the request then has to run on the primary, or
@@ -54,17 +58,17 @@ def run_view(request: HttpRequest, wait: Wait, attempt: Attempt) -> Steps[tuple[
     attempt.side_effects.begin_attempt()
     with current_request.track_request(request, skips_optional_writes=attempt.skips_optional_writes) as state:
         vars(state).update(vars(attempt))
+        if delivery is not None:
+            state.id = delivery.id
+            state.is_repeated = delivery.kind is not DeliveryKind.FIRST
         try:
-            response = yield from _get_response(request, wait, state)
+            response = yield from _get_response(request, wait, state, delivery)
         finally:
             if state.unknown_commit_error is not None:
                 # Django's default LOGGING would send the error only by mail to ADMINS.
                 logger.error("%s: %s", describe(request), state.unknown_commit_error)
         if state.unknown_commit_error is not None:
-            # A commit may or may not have been saved. A later stop must not hide that, and neither must the 400 into
-            # which Django's sessions turn the error.
-            if state.stopped_by is not None or response.status_code == 400:
-                raise state.unknown_commit_error
+            yield from _report_unknown_commit(response, state, state.unknown_commit_error)
         elif state.reads and state.stopped_by is None:
             yield from _wait_for_standby(request, response, state)
     if state.stopped_by is None:
@@ -77,15 +81,36 @@ def run_view(request: HttpRequest, wait: Wait, attempt: Attempt) -> Steps[tuple[
     return None, state
 
 
-def _get_response(request: HttpRequest, wait: Wait, state: RequestState) -> Steps[HttpResponseBase]:
+def _report_unknown_commit(response: HttpResponseBase, state: RequestState, error: CommitOutcomeUnknown) -> Steps[None]:
+    """Raise Abort or the error, unless the response can stay as it is."""
+    # A later stop must not hide the error, and neither must the 400 into which Django's sessions turn it.
+    is_hidden = state.stopped_by is not None or response.status_code == 400
+    is_unhandled = response.status_code == 500 or function_calls.has_failed(response)
+    if state.id and (is_hidden or is_unhandled):
+        close_resources(response)
+        yield RunSync(_discard_connections)
+        raise Abort(error_pages.OPEN)
+    if is_hidden:
+        raise error
+
+
+def _get_response(
+    request: HttpRequest, wait: Wait, state: RequestState, delivery: Delivery | None
+) -> Steps[HttpResponseBase]:
     """Return the response. If the view was stopped, it is only a placeholder."""
     step: RunSync | RunView
     if request.path_info == function_calls.PATH:
         step = RunSync(partial(function_calls.respond, request))
+        state.is_call = True
     else:
         step = RunView(request)
     began = time.monotonic()
     try:
+        if delivery is not None and state.is_repeated:
+            saved: HttpResponseBase | None = yield RunSync(partial(find_earlier_run, request, delivery, state))
+            if saved is not None:
+                state.may_have_run = True
+                return saved
         if receivers.has_postponed(request) and isinstance(step, RunView):
             yield RunSync(partial(receivers.run_postponed, request, state))
         if state.is_stopped():
@@ -134,6 +159,8 @@ def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: R
     except standby_wait.NotOnStandby as error:
         close_resources(response)
         logger.warning("%s may have read a transaction that can be lost: %s", describe(request), error)
+        if state.id:
+            raise Abort(error_pages.OPEN) from None
         page = error_pages.UNKNOWN if state.has_written else error_pages.NOT_AVAILABLE
         raise Abort(page) from None
     except BaseException:

@@ -22,6 +22,7 @@ GRACE = 1.0
 
 # Seconds that a former primary has to respond to forwarded requests once another node holds the lease.
 OLD_PRIMARY_TIMEOUT = 2.0
+SILENT_PRIMARY_TIMEOUT = 0.5  # if it does not react to a health check either
 
 # Seconds in all. A request that only waits for its turn may exceed its timeout, but a deployed Caddy gives up at 90 s.
 LONGEST_QUEUE = 80.0
@@ -164,10 +165,15 @@ class Wait:
 
 
 class OldPrimaryTimeout:
-    """Return True when called, once `has_successor` has returned True for OLD_PRIMARY_TIMEOUT seconds."""
+    """Return True when called, once `has_successor` has returned True for OLD_PRIMARY_TIMEOUT seconds.
 
-    def __init__(self, has_successor: Callable[[], bool]) -> None:
+    `has_reacted` gets the time.monotonic() at which that began. If it is given, the request can be sent again, and
+    waits only for SILENT_PRIMARY_TIMEOUT unless the function returns True.
+    """
+
+    def __init__(self, has_successor: Callable[[], bool], has_reacted: Callable[[float], bool] | None = None) -> None:
         self._has_successor = has_successor
+        self._has_reacted = has_reacted
         self._since: float | None = None
 
     def __call__(self) -> bool:
@@ -176,4 +182,6 @@ class OldPrimaryTimeout:
             return False
         if self._since is None:
             self._since = time.monotonic()
-        return time.monotonic() >= self._since + OLD_PRIMARY_TIMEOUT
+        is_silent = self._has_reacted is not None and not self._has_reacted(self._since)
+        timeout = SILENT_PRIMARY_TIMEOUT if is_silent else OLD_PRIMARY_TIMEOUT
+        return time.monotonic() >= self._since + timeout

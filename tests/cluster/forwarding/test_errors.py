@@ -35,17 +35,20 @@ def test_primary_does_not_respond(cluster: Cluster, serve: Serve, server: str) -
         reply = replica.fetch("POST", "/who/?token=private", b"perhaps")
     assert (reply.status, reply.get("Retry-After")) == (504, None)
     assert "may or may not have been saved" in reply.text
-    (message,) = [line for line in replica.logged() if "litefs_django" in line]
+    message, *_ = [line for line in replica.logged() if "litefs_django" in line]
     assert message.startswith(f"LOG WARNING litefs_django.forwarding POST /who/ was sent to {primary.name!r}")
     assert "private" not in replica.output()
 
 
 def test_primary_dies_during_request(cluster: Cluster, serve: Serve, server: str) -> None:
+    """Only the server dies, perhaps because of this request. So the next server must not run it."""
     serve(server)
     with held(cluster.replica, "POST", "/delayed/read/", on=cluster.primary) as waiting:
         cluster.primary.kill_server()
+        serve(server, cluster.primary)
         reply = waiting.result()
     assert (reply.status, reply.get("Retry-After")) == (504, None)
+    assert len(cluster.primary.found("ran held")) == 1
 
 
 def test_custom_template(cluster: Cluster, serve: Serve, server: str, tmp_path: Path) -> None:

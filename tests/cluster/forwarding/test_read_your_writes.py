@@ -99,14 +99,15 @@ def test_unreachable_position(site: Cluster) -> None:
 
 @uvicorn_is_exhaustive
 @pytest.mark.slow
-def test_get_is_not_forwarded_twice(cluster: Cluster, serve: Serve, server: str) -> None:
-    """The primary did not respond in time. The view then writes on the replica, which must not forward it again."""
+def test_get_does_not_write_twice(cluster: Cluster, serve: Serve, server: str) -> None:
+    """The primary did not respond in time. The view then writes on the replica, which may only ask the primary."""
     serve(server, READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
     primary = cluster.primary
     with held(cluster.replica, "GET", "/begun/plain/", headers=[cookie_ahead()]) as waiting:
         primary.wait_for_line("ran held")
     reply = waiting.result()
-    assert (reply.status, reply.get("Retry-After")) == (504, None)
+    # The answer depends on whether the primary's view has committed by then.
+    assert (reply.status, reply.get("Retry-After")) in [(502, None), (504, None)]
     assert len(primary.found("ran held")) == 1
     primary.wait_for(lambda: authors(primary) == ["held"], "the primary has written")
 

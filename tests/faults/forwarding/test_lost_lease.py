@@ -26,7 +26,8 @@ def cluster(shared_cluster: MakeCluster) -> Cluster:
 def test_no_node_repeats_a_write_without_response(cluster: Cluster, serve: Serve, server: str, tmp_path: Path) -> None:
     """The primary commits the write of a GET request, and fails before it responds.
 
-    The view runs again on the node that forwarded the request, which may be the primary by then.
+    The view runs again on the node that forwarded the request, which may be the primary by then. Its write then
+    finds the request's id.
     """
     serve(server, *cluster.nodes, FORWARDING_TIMEOUT=60)
     cluster.wait_voting()
@@ -40,7 +41,7 @@ def test_no_node_repeats_a_write_without_response(cluster: Cluster, serve: Serve
         writes, reads = (threads.map(partial(get, how), replicas) for how in ("write", "read"))
         primary.wait_for_line("ran node", 4)
         primary.kill("all")  # its server keeps the connections open
-        assert list(writes) == [504, 504]
+        assert list(writes) == [502, 502]
         for node in replicas:
             node.wait_for_line(f"ran {node.name}-read")
         (tmp_path / "go").touch()

@@ -128,8 +128,8 @@ def test_replacing_the_primary(deployed: Project, machines: Machines, returns: b
         assert (found["node"], found["release"], found["secret"]) == (f"web{lost}", release, SECRET)
         assert request(machines, 4, text="new")[0] == 200
         assert machines.run(4, "/srv/litefs-site/current/run cat media/a.txt") == "an upload"
-    # These were on the primary when it lost power: at most one of each visitor who writes.
-    assert [failure[:2] for failure in visits.failures if failure[1] != 504] == []
+    # These were saved when the primary lost power, but not answered: at most one of each visitor who writes.
+    assert [failure[:2] for failure in visits.failures if "<h1>Saved</h1>" not in failure[2]] == []
     assert len(visits.failures) <= len(others)
     assert [node_process(machines, number) for number in others] == processes
     assert count_certificates(machines) == 0

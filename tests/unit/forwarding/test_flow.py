@@ -78,6 +78,12 @@ def refuse(steps: Steps[HttpResponseBase], sent: Forward, status: int = 503) -> 
         return end.value
 
 
+def timed_out() -> ConnectionLost:
+    error = ConnectionLost("timed out")
+    error.__cause__ = TimeoutError()
+    return error
+
+
 def stopped_view() -> BaseException:
     """Return the exception of a view that cannot write on this node."""
     request = current_request.get()
@@ -172,7 +178,7 @@ def log_out(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
 def test_no_hook_runs_if_the_primary_may_have_run_it() -> None:
     steps = handle(RequestFactory().get("/"), holds_thread=True)
     forward(steps)
-    assert isinstance(steps.throw(ConnectionLost("timed out")), RunView)
+    assert isinstance(steps.throw(timed_out()), RunView)
     run_once(lambda: pytest.fail("The hook has run."))()
     assert log_out(steps).status_code == 504
 
@@ -190,7 +196,7 @@ def test_a_response_stays_stale_after_a_commit_to_another_database() -> None:
 def test_no_receiver_writes_if_the_primary_may_have_run_it() -> None:
     steps = handle(RequestFactory().get("/"), holds_thread=True)
     forward(steps)
-    assert isinstance(steps.throw(ConnectionLost("timed out")), RunView)
+    assert isinstance(steps.throw(timed_out()), RunView)
     close_resources(log_out(steps))
     hook = Mock()
     with receivers._guard_finish(hook, {}):
@@ -245,7 +251,7 @@ def test_view_runs_with_a_body_that_was_sent() -> None:
     steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
     sent = forward(steps)
     assert sum(map(len, sent.outgoing.body.chunks())) == 3_000_000
-    view = steps.throw(ConnectionLost("timed out"))
+    view = steps.throw(timed_out())
     assert isinstance(view, RunView)
     assert len(view.request.read()) == 3_000_000
     steps.close()

@@ -67,3 +67,9 @@ def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch
         found.append(is_over())
         time.sleep(0.06)
     assert found == [False, False, False, True]
+
+
+@pytest.mark.parametrize("has_reacted", [False, True])
+def test_a_silent_former_primary_has_less_time(monkeypatch: pytest.MonkeyPatch, has_reacted: bool) -> None:
+    monkeypatch.setattr(waiting, "SILENT_PRIMARY_TIMEOUT", 0)
+    assert OldPrimaryTimeout(lambda: True, lambda since: has_reacted)() is not has_reacted

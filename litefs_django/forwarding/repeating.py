@@ -1,0 +1,129 @@
+"""Sends a request again after a primary has not answered, without saving it twice.
+
+Each forwarded request has an id, which the primary stores in the same transaction as the request's changes
+(db/backends/sqlite3/writing/request_ids.py). If no answer comes, the sender sends the request to the next primary:
+
+1. If that node finds the id, the request is saved. The visitor gets the page "Saved".
+2. Otherwise, it runs the view. If the first run commits after all, one of the two fails on the other's id.
+
+A view runs for at most one such repeat, and for none if it may have killed its worker. Any further delivery is only a
+*question*: it takes step 1, and otherwise ends with "may or may not have been saved".
+"""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Any
+
+from django.db import OperationalError, connections
+from django.http import HttpRequest
+from django.http.response import HttpResponseBase
+
+from litefs_django import node
+from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django.current_request import RequestState, StopReason
+from litefs_django.db.backends.sqlite3.writing import request_ids
+from litefs_django.forwarding import error_pages, log
+from litefs_django.forwarding.blocking_steps import RunInThread, Sleep, Steps
+from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.log import describe, logger
+from litefs_django.forwarding.signing import Delivery, DeliveryKind
+
+# Seconds in which the other processes of a killed node end, and then for its LiteFS to answer.
+_DYING_TIME = 0.05
+_ANSWER_TIMEOUT = 1.0
+# Seconds before a node of format 7 is offered an id again. It may have been upgraded.
+_OLD_FORMAT_TIME = 10.0
+
+# By name, the time.monotonic() until which a node gets requests without an id.
+_old_formats: dict[str, float] = {}
+
+
+class Repeats:
+    """The sender's record of one request. `is_unanswered` is True once a primary may have run it."""
+
+    def __init__(self, settings: LiteFSSettings) -> None:
+        self.is_unanswered = False
+        self._settings = settings
+        self._id = ""
+        self._may_run = True
+        # The node that has not answered, until it is seen to be unavailable.
+        self._silent_node: str | None = None
+
+    @property
+    def is_possible(self) -> bool:
+        """False if the request was sent without an id, so that nobody can tell if it is saved."""
+        return bool(self._id)
+
+    def next_delivery(self, primary: str) -> Delivery | None:
+        """Return how the request goes to this node; None if it needs no id, or the node cannot store one."""
+        if self.is_unanswered:
+            # A primary that has stayed available may still run the view, or has lost only a worker.
+            may_run = self._may_run and primary != self._silent_node
+            return Delivery(self._id, DeliveryKind.REPEAT if may_run else DeliveryKind.QUESTION)
+        if primary == self._settings.cluster.this_name or time.monotonic() < _old_formats.get(primary, 0):
+            self._id = ""
+            return None
+        self._id = request_ids.new_id()
+        return Delivery(self._id, DeliveryKind.FIRST)
+
+    def record_old_format(self, primary: str) -> None:
+        _old_formats[primary] = time.monotonic() + _OLD_FORMAT_TIME
+
+    def record_unavailable(self) -> None:
+        """Record a moment without a primary that accepts the request."""
+        self._silent_node = None
+
+    def record_open_outcome(self, delivery: Delivery | None) -> None:
+        """Record that the view has ended, but its node cannot tell if it is saved."""
+        self.is_unanswered = True
+        if delivery is not None and delivery.kind is DeliveryKind.REPEAT:
+            self._may_run = False
+
+    def record_silence(self, primary: Node, delivery: Delivery | None, *, has_timed_out: bool) -> Steps[None]:
+        """Record that the connection has ended without an answer."""
+        self.record_open_outcome(delivery)
+        if delivery is None or delivery.kind is not DeliveryKind.FIRST:
+            return
+        self._silent_node = primary.name
+        if has_timed_out or node.has_successor(primary.name):
+            return
+        # If the server has ended alone, this request may have killed it. Its supervisor then hands the role over, and
+        # the request would go on to kill the next server.
+        yield Sleep(_DYING_TIME)
+        has_outlived_server = yield RunInThread(partial(self._is_litefs_running, primary.name))
+        if has_outlived_server:
+            self._may_run = False
+
+    def _is_litefs_running(self, name: str) -> bool:
+        peers = peers_from_settings(self._settings)
+        return name in peers.urls and peers.find_info(name, _ANSWER_TIMEOUT) is not None
+
+
+def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestState) -> HttpResponseBase | None:
+    """Return the page "Saved" if an earlier run has saved the request; None if the view can run.
+
+    Raise Abort if it must not run, and ForwardRequest if this node is not the primary.
+    """
+    databases: list[Any] = [each for each in connections.all() if getattr(each, "is_on_litefs", False)]
+    markers = [marker for database in databases for marker in request_ids.find_markers(database, delivery.id)]
+    if not all(database.connection.is_writable for database in databases):
+        raise state.stop(OperationalError("Only the primary can tell if it is saved."), StopReason.NODE)
+    if any(marker.is_saved for marker in markers):
+        response = error_pages.SAVED.response(request)
+        log.log_response_or_print(request, response)
+        return response
+
+    has_committed = any(marker.key == delivery.id for marker in markers)
+    # Commits to other databases leave no marker.
+    may_have_committed = len(databases) < len(connections.all()) or request_ids.is_expired(delivery.id)
+    if has_committed or may_have_committed or delivery.kind is DeliveryKind.QUESTION:
+        raise Abort(error_pages.UNKNOWN)
+    # The remaining markers are those of receivers of request_started, which this run skips.
+    for marker in markers:
+        state.side_effects.merge(marker.key.removeprefix(delivery.id))
+    state.side_effects.begin_attempt()
+    logger.warning("%s is sent again, because a primary has failed before it was saved.", describe(request))
+    return None
