@@ -26,8 +26,8 @@ ENVELOPE = "Litefs-Django-Envelope"
 _MAX_LENGTH = 8000
 # Characters. A longer value is replaced by its length and digest, which are shorter.
 _LONG = 64
-# The id is listed among the headers, in the form of a long value. Format 7 takes it for one that has changed on the
-# way, and refuses the request. So no node runs a request without storing its id.
+# The id is listed among the headers, in the form of a long value. Formats 6 and 7 take it for one that has changed on
+# the way, and refuse the request. So no node runs a request without storing its id.
 _DELIVERY = "litefs-django-delivery"
 
 
