@@ -16,11 +16,14 @@ import pytest
 from litefs_django._litefs.databases.positions import parse_positions
 from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
 from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY
+from litefs_django._litefs.synchronous import spool
 from tests.faults.actions import boot, cut_power, open_transaction
 from tests.faults.rounds import empty_disk
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.health import problems
 from tests.support.node import DATABASE, Node
+from tests.support.tags import assert_all_have, create_tags
 from tests.support.traffic import Traffic
 from tests.support.variants import exhaustive
 from tests.support.visitor import Outcome, Visitor, now
@@ -66,6 +69,26 @@ def test_the_primary_never_returns(start_cluster: MakeCluster, count: int) -> No
     continue_with(cluster, majority, traffic)
     assert cluster.primary is majority[-1]
     assert cluster.primary.found("from the spool before taking over")
+
+
+@pytest.mark.django_db(databases=[])
+def test_a_standby_with_a_damaged_spool_does_not_take_over(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(witnesses=1)
+    primary, standby = cluster.primary, cluster.standby
+    with open_transaction(standby):
+        create_tags(primary, "only in the spool")
+        primary.kill("all")
+        standby.kill("all")
+    with (standby.data / RAFT_DIRECTORY / spool.NAME).open("r+b") as file:
+        file.seek(4096)
+        file.write(bytes(4096))
+    standby.start()
+    standby.wait_for_line("This node cannot become the primary: its spool is damaged")
+    assert "its spool is damaged" in problems(standby)
+    cluster.start()
+    assert cluster.primary is primary
+    assert_all_have(cluster, "only in the spool")
+    cluster.wait_for(primary.has_standby, "the standby has a new spool")
 
 
 @pytest.mark.exhaustive

@@ -37,7 +37,7 @@ _PATIENCE = 1.0
 _PATIENCE_TRIPS = 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
-# Seconds that a restarted standby waits for the former primary, if that is running.
+# Seconds that a standby waits for a running node that may have more: after its own restart, or the primary's stop.
 RESTART_WAIT = 10.0
 
 _INCOMPLETE = (
@@ -64,6 +64,8 @@ class Receipts(Protocol):
     received: Receipt
     arrived: dict[str, Position]
     has_followed: bool
+
+    async def review(self, applied: Positions) -> None: ...
 
 
 class Candidacy:
@@ -183,7 +185,23 @@ class Candidacy:
         record = self._member.in_sync
         if self._receipts is None or self._receipts.has_followed or self._member.name not in record.receivers:
             return False
-        return any(name not in record.receivers for name in self._find_hopeful(record))
+        # After an orderly stop, the final positions show what a node lacks.
+        return record.final is None and any(name not in record.receivers for name in self._find_hopeful(record))
+
+    def awaits_complete_node(self) -> bool:
+        """Return True while this node lacks what the last primary had when it stopped, and a running node may have it.
+
+        Those transactions were not acknowledged. But the backup may have them, or a program that does not wait.
+        """
+        record = self._member.in_sync
+        if record.final is None or self._seconds_free() >= RESTART_WAIT:
+            return False
+        final = parse_positions(record.final)
+        if has_reached(self.positions or {}, final):
+            return False
+        peers = self._member.peers
+        known = [self._last_known(peers[name]) for name in self._find_hopeful(record) if name in peers]
+        return any(txids is None or not is_behind(txids, _last_txids(final)) for txids in known)
 
     def _find_hopeful(self, record: InSync) -> list[str]:
         """Return the connected nodes that may have the newest data."""
@@ -296,7 +314,7 @@ class Candidacy:
                 return record
             if record is not None:
                 self._member.tell(lacks_data=False)
-                return record.in_term(self._member.term)
+                return record.with_complete(self._copies_of_peers()).in_term(self._member.term)
             if now() > until:
                 break
             # Respond promptly: the new primary cannot acknowledge writes until a replica connects.
@@ -309,21 +327,36 @@ class Candidacy:
             await self._refuse(reason, has_old_data=not is_known or not self._find_hopeful(self._member.in_sync))
         return None
 
+    def _copies_of_peers(self) -> dict[str, Positions]:
+        """Return the last reported positions of the other nodes that can become the primary."""
+        copies: dict[str, Positions] = {}
+        for name, hello in self._member.peers.items():
+            if hello.copies is not None and self._member.may_get_lease(name):
+                copies[name] = parse_positions(hello.copies)
+        return copies
+
     async def _apply_spool(self) -> None:
         """Let LiteFS apply what this node has confirmed, if that can make it the primary. Raise as `replay` does."""
         record = self._member.in_sync
-        received = self._received
-        if received is None or (self._member.name not in record.receivers and record.final is None):
+        if self._receipts is None:
             return
-        # The spool may have transactions of an earlier primary beyond the final positions.
-        target = received.positions if record.final is None else parse_positions(record.final)
+        if self._member.name in record.receivers:
+            target = self._receipts.received.positions
+        elif record.final is not None:
+            # The spool may have transactions of an earlier primary beyond the final positions.
+            target = parse_positions(record.final)
+        else:
+            return
         while True:
             await self.read_positions()
-            if self.positions is None or has_reached(self.positions, target):
+            applied = self.positions
+            if applied is None or has_reached(applied, target):
                 return
-            has_replayed = await asyncio.to_thread(self._replay, self.positions, target)
+            has_replayed = await asyncio.to_thread(self._replay, applied, target)
             if not has_replayed:
-                return
+                break
+        if target is self._receipts.received.positions:
+            await self._receipts.review(applied)
 
     def _compare_data(self) -> tuple[InSync | None, str]:
         """Return the record that allows this node to become the primary, or why there is none.

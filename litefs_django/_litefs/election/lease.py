@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from litefs_django._litefs.databases.positions import Positions, format_positions
@@ -69,6 +69,7 @@ class LeaseService:
     """Used in the event loop. Sessions are LiteFS's (consul_api.py).
 
     - `read_last`: returns the positions at which LiteFS has stopped; may raise OSError
+    - `read_confirmed`: returns the positions that all standbys have confirmed; None without SYNCHRONOUS_MODE
     - `store_start`: stores State.grants and the positions before this node becomes the primary; may raise OSError
     - `publish_deadline`: called with the new deadline before LiteFS gets the lease, and with 0.0 once it is lost
     - `cut_replication`: called with the last holder when the holder changes
@@ -82,6 +83,7 @@ class LeaseService:
         candidacy: Candidacy,
         *,
         read_last: Callable[[], Positions],
+        read_confirmed: Callable[[], Positions | None],
         store_start: Callable[[int, Positions], None],
         publish_deadline: Callable[[float], None],
         cut_replication: Callable[[str], None],
@@ -89,6 +91,7 @@ class LeaseService:
         self._member = member
         self._candidacy = candidacy
         self._read_last = read_last
+        self._read_confirmed = read_confirmed
         self._store_start = store_start
         self._publish_deadline = publish_deadline
         self._cut_replication = cut_replication
@@ -207,7 +210,7 @@ class LeaseService:
             return Outcome.REFUSED
         # The record, the positions and the lease may have changed during the wait.
         record = await candidacy.find_record()
-        if record is None or member.state.lease or session in self._ended:
+        if record is None or member.state.lease or session in self._ended or candidacy.awaits_complete_node():
             return Outcome.REFUSED
         command = Acquire(
             session=session,
@@ -335,18 +338,24 @@ class LeaseService:
         self._end_for_good(session)
         if lease is None or lease.session != session:
             return Outcome.REFUSED
-        record = await self._stopped_record() if is_orderly else NO_RECORD
+        record = await self._stopped_record(lease.grant) if is_orderly else NO_RECORD
         return await self._propose_release(lease, record)
 
-    async def _stopped_record(self) -> InSync:
-        """Return the record with the positions at which this primary has stopped."""
+    async def _stopped_record(self, grant: int) -> InSync:
+        """Return the record with the positions at which this primary has stopped. It is the last one of the grant."""
         try:
             async with asyncio.timeout(ANSWER / 2):
                 last = await asyncio.to_thread(self._read_last)
         except (OSError, TimeoutError) as error:
             logger.warning("Cannot read the last positions: %s", error)
             return NO_RECORD
-        return self._member.in_sync.stopped(self._member.name, format_positions(last))
+        record = self._member.in_sync
+        version = max(each.version for each in (record, *self.possible_records()))
+        record = replace(record, version=version)
+        stopped = record.stopped(self._member.name, format_positions(last), self._read_confirmed())
+        # A proposed record may become valid first. The last commits must still wait for the standbys in this one.
+        self._proposed_records.append((grant, stopped))
+        return stopped
 
     async def _propose_release(self, lease: HeldLease, in_sync: InSync = NO_RECORD) -> Outcome:
         if lease.node != self._member.name:
@@ -394,7 +403,8 @@ class LeaseService:
     async def update_in_sync(self, record: InSync) -> bool:
         """Replace the record of the in-sync nodes. Return True once the new one is valid."""
         lease = self.local_lease
-        if lease is None:
+        # No record may follow that of `_stopped_record`.
+        if lease is None or lease.session in self._ended:
             return False
         self._proposed_records.append((lease.grant, record))
         update = UpdateInSync(session=lease.session, grant=lease.grant, in_sync=record)

@@ -141,6 +141,7 @@ class _Services:
             self._member,
             candidacy,
             read_last=lambda: last_positions(config.data_path),
+            read_confirmed=lambda: self._standby.confirmed if self._standby else None,
             store_start=self._saver.store_own_start,
             publish_deadline=self._publish_deadline,
             cut_replication=self._relay.cut,
@@ -188,7 +189,7 @@ class _Services:
 
     def _make_receipts(self) -> ReceiptSender:
         incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
-        keeper = Safekeeper(self._spool, self._read_positions, incoming.has_applied)
+        keeper = Safekeeper(self._spool, self._read_positions, incoming.has_applied, self._saver.followed_grant)
         return ReceiptSender(self._member, incoming, keeper)
 
     def _make_own_events(self) -> OwnEvents | None:

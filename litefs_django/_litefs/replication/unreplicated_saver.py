@@ -88,10 +88,12 @@ class UnreplicatedSaver:
 
     def last_followed(self) -> str:
         """Return a name for the last grant that this node has followed; "" if it has written since. Blocks."""
+        return "" if exists(self._own_start) else self.followed_grant()
+
+    def followed_grant(self) -> str:
+        """Return a name for the last grant that LiteFS may have replicated from; "" if that is unknown. Blocks."""
         followed = self._read_followed()
-        if not followed or exists(self._own_start):
-            return ""
-        return f"{followed.get('session')}/{followed.get('grant')}"
+        return f"{followed.get('session')}/{followed.get('grant')}" if followed else ""
 
     def store_own_start(self, grants: int, positions: Positions) -> None:
         """Store the positions at which this node becomes the primary, and State.grants. Blocks. Raise OSError.

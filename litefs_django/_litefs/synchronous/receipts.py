@@ -66,6 +66,17 @@ class ReceiptSender:
         is_standby = self._member.name in self._member.state.in_sync.receivers
         return is_standby and monotonic() > self._keeper.awaiting_since + _PATIENCE
 
+    async def review(self, applied: Positions) -> None:
+        """Correct `received` after a replay has found nothing in the spool that continues LiteFS's positions."""
+        received = self.received
+        is_outdated = await asyncio.to_thread(self._keeper.is_outdated)
+        if self.received is not received:
+            return
+        if self._keeper.spool.is_damaged:
+            self.received = Receipt("", received.positions, is_damaged=True)
+        elif is_outdated:
+            self.received = received.superseded(applied)
+
     def open_connection(self) -> ConnectionWatch:
         """Return the observer of a new connection to the primary's LiteFS."""
         return ConnectionWatch(self)
@@ -187,12 +198,14 @@ class ReceiptSender:
 
 def _read_spool(keeper: Safekeeper) -> Receipt:
     """Return what an earlier process may have confirmed, apart from what LiteFS had applied by then."""
+    spool = keeper.spool
     try:
-        transactions = keeper.spool.read()
+        transactions = spool.read()
     except OSError as error:
-        logger.error("Cannot read %s, continuing without it: %s", keeper.spool.path, error)
+        logger.error("Cannot read %s, continuing without it: %s", spool.path, error)
         return Receipt("", {})
-    return Receipt(keeper.spool.id, {each.database: each.position for each in transactions})
+    positions = {each.database: each.position for each in transactions}
+    return Receipt("" if spool.is_damaged else spool.id, positions, spool.is_damaged)
 
 
 class _DiskThread:

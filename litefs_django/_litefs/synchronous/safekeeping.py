@@ -54,6 +54,7 @@ class Safekeeper:
 
     - `read_positions`: returns LiteFS's positions; None if it does not answer
     - `has_applied`: returns True if LiteFS is known to have applied a transaction, without asking it
+    - `followed`: `UnreplicatedSaver.followed_grant`
 
     Other threads may read the attributes. `writing_since` and `awaiting_since` are the times at which the running write
     to the spool, or the wait for LiteFS, began; infinity without one.
@@ -64,6 +65,7 @@ class Safekeeper:
         spool: Spool,
         read_positions: Callable[[], Positions | None],
         has_applied: Callable[[str, Position], bool],
+        followed: Callable[[], str],
     ) -> None:
         self.spool = spool
         self.writing_since = math.inf
@@ -71,6 +73,7 @@ class Safekeeper:
         self.slow_until = 0.0
         self._read_positions = read_positions
         self._has_applied = has_applied
+        self._followed = followed
         self._last: tuple[str, Position] | None = None  # in the spool
         self._slow_writes = 0
         self._problem = ""
@@ -83,7 +86,7 @@ class Safekeeper:
         applied = self._wait_for_litefs(lacked, stream)
         while applied is not None and stream.is_current():
             try:
-                self.spool.clear()
+                self.spool.clear(self._followed())
             except OSError as error:
                 self._log(error)
                 time.sleep(_MAX_RETRY)
@@ -91,6 +94,10 @@ class Safekeeper:
                 self._last = None
                 return applied
         return None
+
+    def is_outdated(self) -> bool:
+        """Return True if LiteFS has begun to follow another primary since the spool was emptied. Thread-safe."""
+        return self.spool.is_outdated(self._followed())
 
     def keep(self, batch: Batch, stream: Source) -> bool:
         """Return True once the batch is on the disk."""

@@ -1,11 +1,14 @@
 """The spool: a file with the transactions that a replica has confirmed, until LiteFS has applied them.
 
-The first block has a line of JSON with the format's version and the spool's id. Records follow, each with a `_RECORD`,
-the database's name and an LTX file. A record's CRC continues that of the previous one, so the spool ends at the first
-record that is incomplete, or left over from earlier.
+The first 4096 bytes have a line of JSON with the format's version and the spool's id. Sectors follow. Each begins with
+a *stamp*, which describes the write that it belongs to. The rest of a write's sectors are records, each with a
+`_RECORD`, the database's name and an LTX file.
 
-The file is overwritten from its beginning, and never shrinks. Such a write changes no metadata, so it is quick to
-sync, and works on a full disk.
+The file has its full size from the start, and each *round* overwrites it from its first sector. Such a write changes no
+metadata, so it is quick to sync, and works on a full disk.
+
+A disk writes a sector completely or not at all. So a write that is cut off leaves valid stamps of an earlier round.
+Everything else is damage (DESIGN.md, "A damaged spool").
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ from __future__ import annotations
 import errno
 import json
 import logging
+import math
 import os
 import secrets
 import struct
+import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -23,19 +28,24 @@ from zlib import crc32
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.replication.stream import WINDOW
-from litefs_django._litefs.system.atomic_file import write_atomically
+from litefs_django._litefs.system.atomic_file import AtomicFile
 
 logger = logging.getLogger(__name__)
 
 NAME = "spool"
-VERSION = 1
+VERSION = 2
 MAX_SIZE = 2 * WINDOW
 
-_FIRST_RECORD = 4096
+_HEADER_SIZE = 4096
+_SECTOR_SIZE = 512
+_SECTORS = (MAX_SIZE - _HEADER_SIZE) // _SECTOR_SIZE
 _CRC = struct.Struct(">I")
-# After the CRC: the TXID and the checksum of the position, the length of the name, and that of the file.
+# A stamp has the fields of `_Write`, after their CRC.
+_WRITE = struct.Struct(">QIHII")
+_STAMP_SIZE = _CRC.size + _WRITE.size
+_CAPACITY = _SECTOR_SIZE - _STAMP_SIZE
+# The TXID and the checksum of the position, the length of the name, and that of the file.
 _RECORD = struct.Struct(">Q8sHI")
-_HEAD = _CRC.size + _RECORD.size
 
 
 class Transaction(NamedTuple):
@@ -44,72 +54,153 @@ class Transaction(NamedTuple):
     content: bytes
 
 
+class _Write(NamedTuple):
+    round: int  # 0 in a sector that has never been used
+    source: int  # the CRC of the grant that the node has followed; 0 if that is unknown
+    first: int  # the index of its first sector
+    size: int  # of its records
+    crc: int  # of its records
+
+    @property
+    def indexes(self) -> range:
+        """Its sectors: at least one."""
+        return range(self.first, self.first + max(1, math.ceil(self.size / _CAPACITY)))
+
+    def as_sectors(self, records: bytes) -> bytes:
+        fields = _WRITE.pack(*self)
+        stamp = _CRC.pack(crc32(fields)) + fields
+        padded = records.ljust(len(self.indexes) * _CAPACITY, b"\0")
+        parts = [padded[at : at + _CAPACITY] for at in range(0, len(padded), _CAPACITY)]
+        return stamp.join([b"", *parts])
+
+
+_UNUSED = _Write(round=0, source=0, first=0, size=0, crc=0)
+
+
 class Spool:
-    """Use it in one thread at a time. All methods block, and may raise OSError.
+    """All methods block, and may raise OSError. One thread writes, and others may read.
 
     `id` names what this disk has confirmed. It is "" until `clear` has created the file. A new file has a new id.
+    `is_damaged` is True from when `read` finds damage until `clear` replaces the file.
     """
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / NAME
-        self.id = self._read_id()
+        self.id, self._version = self._read_header()
+        self.is_damaged = False
         self._descriptor = -1
-        self._end = _FIRST_RECORD
-        self._crc = 0
+        self._round = 0
+        self._source = 0
+        self._end = 0  # the index of the next sector
+        # A read beside a write could see half of a sector.
+        self._lock = threading.RLock()
 
-    def _read_id(self) -> str:
+    def _read_header(self) -> tuple[str, int]:
+        """Return the id and the version."""
         try:
             with self.path.open("rb") as file:
-                header = json.loads(file.read(_FIRST_RECORD))
-            if header["version"] != VERSION:
+                header = json.loads(file.read(_HEADER_SIZE))
+            if header["version"] not in (1, VERSION):
                 raise ValueError(f"it has version {header['version']!r}, litefs_django supports version {VERSION}")
-            return str(header["id"])
+            if header != _header(header["id"], header["version"]):
+                raise ValueError("its header is damaged")
+            return str(header["id"]), header["version"]
         except FileNotFoundError:
-            return ""
+            return "", VERSION
         except (OSError, ValueError, LookupError, TypeError) as error:
             logger.error("Cannot read %s, continuing without it: %s", self.path, error)
-            return ""
+            return "", VERSION
 
     def read(self) -> list[Transaction]:
-        """Return the transactions in the order of their arrival."""
-        return list(_parse(self.path.read_bytes())) if self.id else []
+        """Return the transactions in the order of their arrival, up to the first damage."""
+        with self._lock:
+            if not self.id:
+                return []
+            data = self.path.read_bytes()
+            if self._version == 1:
+                return list(_parse_version_1(data))
+            writes = _parse_stamps(data)
+            last = max((write for write in set(writes) if write), default=_UNUSED)
+            self._round = max(self._round, last.round)
+            self._source = last.source
+            records, damaged = _read_round(data, writes, last)
+            if damaged is not None and not self.is_damaged:
+                self.is_damaged = True
+                logger.warning("%s is damaged after byte %d. Check the disk.", self.path, _offset(damaged))
+            return list(_parse_records(records))
 
-    def clear(self) -> None:
-        """Remove all transactions from the disk. Call this before the first `append`."""
-        self.close()
-        if not self.id or self._read_id() != self.id:
-            id = secrets.token_hex(8)
-            write_atomically(self.path, json.dumps({"version": VERSION, "id": id}).ljust(_FIRST_RECORD))
-            self.id = id
-        self._descriptor = os.open(self.path, os.O_WRONLY | os.O_DSYNC | os.O_CLOEXEC)
-        self.rewind()
-        self._write(bytes(_HEAD))
+    def is_outdated(self, followed: str) -> bool:
+        """Return True if the spool is intact, and from another grant than `followed`. Call `read` first."""
+        is_known = bool(followed) and self._source != 0
+        return is_known and not self.is_damaged and self._source != crc32(followed.encode())
+
+    def clear(self, followed: str) -> None:
+        """Remove all transactions from the disk. Call this before the first `append`.
+
+        `followed` names the grant from which the next ones come; "" if that is unknown.
+        """
+        with self._lock:
+            self.close()
+            if not self._is_intact():
+                self._create(secrets.token_hex(8))
+            elif self._version != VERSION:
+                # With the same id, a standby remains in the record.
+                self._create(self.id)
+            self._descriptor = os.open(self.path, os.O_WRONLY | os.O_DSYNC | os.O_CLOEXEC)
+            self._source = crc32(followed.encode())
+            self.rewind()
+            self._write(b"")
+
+    def _is_intact(self) -> bool:
+        if not self.id or self._read_header() != (self.id, self._version):
+            return False
+        try:
+            # This also finds the number of the last round.
+            self.read()
+        except OSError:
+            return False
+        return not self.is_damaged
+
+    def _create(self, id: str) -> None:
+        header = json.dumps(_header(id, VERSION)).ljust(_HEADER_SIZE).encode()
+        unused = [_UNUSED.as_sectors(b"")] * _SECTORS
+        with AtomicFile(self.path) as part:
+            with part.path.open("wb", buffering=_HEADER_SIZE) as file:
+                # One large write would get large pages in Linux's cache, which make each later sync slower.
+                file.writelines([header, *unused])
+            part.put(self.path)
+        self.id = id
+        self._version = VERSION
+        self.is_damaged = False
 
     def rewind(self) -> None:
         """Let the next transactions replace all that are there. LiteFS must have applied those."""
-        self._end = _FIRST_RECORD
-        self._crc = 0
+        with self._lock:
+            self._round += 1
+            self._end = 0
 
     def append(self, transactions: Sequence[Transaction]) -> bool:
         """Return True once they are on the disk, and False if they do not fit."""
-        crc = self._crc
         parts = []
         for database, position, content in transactions:
             name = database.encode()
-            record = _RECORD.pack(position.txid, bytes.fromhex(position.checksum), len(name), len(content)) + name
-            crc = crc32(content, crc32(record, crc))
-            parts += [_CRC.pack(crc), record, content]
-        data = b"".join(parts)
-        if self._end + len(data) > MAX_SIZE:
-            return False
-        self._write(data)
-        self._end += len(data)
-        self._crc = crc
+            record = _RECORD.pack(position.txid, bytes.fromhex(position.checksum), len(name), len(content))
+            parts += [record, name, content]
+        records = b"".join(parts)
+        with self._lock:
+            if len(records) > (_SECTORS - self._end) * _CAPACITY:
+                return False
+            self._write(records)
         return True
 
-    def _write(self, data: bytes) -> None:
-        if os.pwrite(self._descriptor, data, self._end) < len(data):
+    def _write(self, records: bytes) -> None:
+        write = _Write(self._round, self._source, self._end, len(records), crc32(records))
+        data = write.as_sectors(records)
+        # A write that fails may leave sectors of this round behind. Then nothing fits until the next one.
+        self._end = _SECTORS
+        if os.pwrite(self._descriptor, data, _offset(write.first)) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self._end = write.indexes.stop
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -117,16 +208,79 @@ class Spool:
             self._descriptor = -1
 
 
-def _parse(data: bytes) -> Iterator[Transaction]:
-    at = _FIRST_RECORD
-    previous = 0
-    while at + _HEAD <= len(data):
-        (crc,) = _CRC.unpack_from(data, at)
-        txid, checksum, name_size, content_size = _RECORD.unpack_from(data, at + _CRC.size)
-        content_at = at + _HEAD + name_size
-        end = content_at + content_size
-        if end > len(data) or crc32(data[at + _CRC.size : end], previous) != crc:
+def _header(id: str, version: int) -> dict[str, object]:
+    if version == 1:
+        return {"version": version, "id": id}
+    # With a field of its own, a damaged version number cannot make this file pass for version 1.
+    return {"version": version, "id": id, "sectors": _SECTORS}
+
+
+def _offset(index: int) -> int:
+    return _HEADER_SIZE + index * _SECTOR_SIZE
+
+
+def _parse_stamps(data: bytes) -> list[_Write | None]:
+    """Return the write of each sector; None if its stamp is damaged or missing."""
+    stamps = [data[at : at + _STAMP_SIZE] for at in range(_HEADER_SIZE, MAX_SIZE, _SECTOR_SIZE)]
+    valid = {}
+    for stamp in set(stamps):
+        fields = stamp[_CRC.size :]
+        if len(fields) == _WRITE.size and stamp.startswith(_CRC.pack(crc32(fields))):
+            valid[stamp] = _Write(*_WRITE.unpack(fields))
+    return [valid.get(stamp) for stamp in stamps]
+
+
+def _read_round(data: bytes, writes: Sequence[_Write | None], last: _Write) -> tuple[bytes, int | None]:
+    """Return the records in the round of the `last` write, and the sector at which a damaged write begins, if any."""
+    records = bytearray()
+    index = 0
+    while index < _SECTORS:
+        write = writes[index]
+        if write is None:
+            return bytes(records), index
+        is_cut_off = any(writes[each] not in (write, None) for each in write.indexes)
+        if write == _UNUSED or write.round != last.round or is_cut_off:
+            # A write begins only after the previous one is synced. So a later one shows that the disk has lost this.
+            return bytes(records), index if last.first > index else None
+        parts = [data[_offset(each) + _STAMP_SIZE : _offset(each + 1)] for each in write.indexes]
+        content = b"".join(parts)[: write.size]
+        if write.first != index or crc32(content) != write.crc:
+            return bytes(records), index
+        records += content
+        index = write.indexes.stop
+    return bytes(records), None
+
+
+def _parse_record(data: bytes, at: int) -> tuple[Transaction, int] | None:
+    """Return the transaction and the end of its record; None if that is incomplete."""
+    name_at = at + _RECORD.size
+    if name_at > len(data):
+        return None
+    txid, checksum, name_size, content_size = _RECORD.unpack_from(data, at)
+    content_at = name_at + name_size
+    end = content_at + content_size
+    if end > len(data):
+        return None
+    # Version 1 checks the CRC only afterwards, so the name may be anything.
+    name = data[name_at:content_at].decode(errors="replace")
+    return Transaction(name, Position(txid, checksum.hex()), data[content_at:end]), end
+
+
+def _parse_records(data: bytes) -> Iterator[Transaction]:
+    at = 0
+    while found := _parse_record(data, at):
+        transaction, at = found
+        yield transaction
+
+
+def _parse_version_1(data: bytes) -> Iterator[Transaction]:
+    """Version 1 has no sectors. Each record follows a CRC that continues the previous one; a wrong one is the end."""
+    at = _HEADER_SIZE
+    crc = 0
+    while found := _parse_record(data, at + _CRC.size):
+        transaction, end = found
+        crc = crc32(data[at + _CRC.size : end], crc)
+        if _CRC.unpack_from(data, at) != (crc,):
             return
-        yield Transaction(data[at + _HEAD : content_at].decode(), Position(txid, checksum.hex()), data[content_at:end])
-        previous = crc
+        yield transaction
         at = end

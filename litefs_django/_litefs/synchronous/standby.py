@@ -12,7 +12,13 @@ from dataclasses import replace
 from time import monotonic
 from typing import Any
 
-from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
+from litefs_django._litefs.databases.positions import (
+    Position,
+    Positions,
+    format_positions,
+    has_reached,
+    parse_positions,
+)
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import FAR, Layout, is_clearly_less
@@ -85,6 +91,8 @@ class Standby:
     - `read_positions`: returns this node's positions; None if LiteFS does not answer
     - `lag`: returns how many seconds LiteFS on a node is behind
     - `is_stored`: returns True if a power cut cannot bring back a record below this version
+
+    `confirmed` are the positions that all standbys have confirmed in this grant.
     """
 
     def __init__(
@@ -100,6 +108,7 @@ class Standby:
         lag: Callable[[str], float],
         is_stored: Callable[[int], bool],
     ) -> None:
+        self.confirmed: dict[str, Position] = {}
         self._member = member
         self._others = set(nodes) - {member.name}
         self._file = file
@@ -134,6 +143,7 @@ class Standby:
             return
         self._grant = grant
         self._reports.clear()
+        self.confirmed.clear()
         self._member.tell(unawaited=(), awaited=())
         self._first_record = NO_RECORD
         self._proposed_version = 0
@@ -193,15 +203,24 @@ class Standby:
         if has_other_nodes or may_hide_change:
             self._first_record = record
             self._is_record_stored = False
-            self._warn_at = monotonic() + self._member.times.ttl
+            self._warn_at = monotonic() + self._silence
         if not self._is_record_stored:
             self._is_record_stored = self._is_stored(self._first_record.version)
-        if not self._is_record_stored and monotonic() > self._warn_at:
+        if not self._is_record_stored:
+            self._warn_of_disks()
+        return self._is_record_stored
+
+    def _warn_of_disks(self) -> None:
+        """Log once that a majority has been connected for a while, and has not stored the record."""
+        member = self._member
+        if not member.member_list.has_majority({member.name, *member.peers}):
+            # This node is cut off. It is about to lose the lease, and logs that.
+            self._warn_at = monotonic() + self._silence
+        elif monotonic() > self._warn_at:
             self._warn_at = math.inf
             logger.error(
                 "Commits wait until a majority of nodes has stored the names of the standbys. Check the disks."
             )
-        return self._is_record_stored
 
     def _publish(self, databases: Collection[str]) -> None:
         """Publish the last TXID of each of these databases that all required nodes have received."""
@@ -216,8 +235,11 @@ class Standby:
         if not reports:
             return
         for database in databases:
-            txid = min(each.positions[database].txid if database in each.positions else 0 for each in reports)
-            self._file.set_received(database, txid)
+            if all(database in each.positions for each in reports):
+                self.confirmed[database] = min(each.positions[database] for each in reports)
+                self._file.set_received(database, self.confirmed[database].txid)
+            else:
+                self._file.set_received(database, 0)
 
     def _publish_all(self) -> None:
         if not self._needs_others() and not self._is_strict and self._is_record_safe():

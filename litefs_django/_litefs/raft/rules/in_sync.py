@@ -11,18 +11,33 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from litefs_django._litefs.databases.positions import Positions, has_reached, parse_positions
+from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
     """The transactions that a node has received from primaries (synchronous/receipts.py).
 
-    They are on its disk, but LiteFS may not have applied them yet. `id` is that of its spool, and "" without one.
+    They are on its disk, but LiteFS may not have applied them yet. `id` is that of its spool, and "" if that is
+    lost or damaged.
     """
 
     id: str
     positions: Positions
+    is_damaged: bool = False
+
+    def superseded(self, applied: Positions) -> Receipt:
+        """Return the receipt without the transactions that a later primary has given up.
+
+        Call this only if the node has followed such a primary, and the spool does not continue `applied`. That primary
+        has then replaced the history, and it had each acknowledged transaction.
+        """
+        positions = dict(self.positions)
+        for name, position in applied.items():
+            # An empty database has not come from a primary.
+            if name in positions and position.txid > 0:
+                positions[name] = position
+        return replace(self, positions=positions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +84,11 @@ class InSync:
         )
 
     def granted(self, node: str) -> InSync:
-        """Return the record after this node has become the primary."""
+        """Return the record after this node has become the primary.
+
+        This is part of Raft's state machine, so each release must return the same. The node that proposes a command
+        applies all other rules, and sends the result.
+        """
         if not self.nodes:
             return self
         nodes = tuple(sorted({*self.nodes, node}))
@@ -90,9 +109,35 @@ class InSync:
         recoveries = self.version - self.version % VERSIONS_OF_OTHERS
         return replace(self, version=max(self.version, recoveries + term * _VERSIONS_OF_TERM)) if self.nodes else self
 
-    def stopped(self, node: str, final: dict[str, str]) -> InSync:
-        """Return the record after this primary has stopped at these positions."""
-        return replace(self, version=self.version + 1, nodes=(node,), settled=final, final=final, receivers={})
+    def stopped(self, node: str, final: dict[str, str], confirmed: Positions | None = None) -> InSync:
+        """Return the record after this primary has stopped at these positions.
+
+        With SYNCHRONOUS_MODE, `confirmed` are the positions that all standbys have confirmed. The other nodes then
+        remain in the record: they have each acknowledged transaction, even if they lack the last ones.
+        """
+        record = replace(self, version=self.version + 1, final=final)
+        if confirmed is None or set(self.nodes) <= {node}:
+            return replace(record, nodes=(node,), settled=final, receivers={})
+        settled = parse_positions(self.settled)
+        for name, position in confirmed.items():
+            settled[name] = max(position, settled.get(name, position))
+        return replace(record, settled=format_positions(settled))
+
+    def with_complete(self, copies: Mapping[str, Positions]) -> InSync:
+        """Return the record for the next primary, if it names only the one that has stopped.
+
+        `granted` drops `final`. So add the nodes whose `copies` are at these positions: they can then take over if the
+        next primary fails before its first record.
+        """
+        complete = {name for name, positions in copies.items() if self._are_final(positions)}
+        if len(self.nodes) != 1 or complete <= set(self.nodes):
+            return self
+        return replace(
+            self,
+            version=self.version + 1,
+            nodes=tuple(sorted({*self.nodes, *complete})),
+            out_of_sync_since={name: since for name, since in self.out_of_sync_since.items() if name not in complete},
+        )
 
     def allows(self, node: str, positions: Positions | None, received: Receipt | None = None) -> bool:
         """Return True if the node may become the primary. `positions` are its own, None if they are unknown."""
@@ -100,8 +145,10 @@ class InSync:
             return True
         if positions is None:
             return False
+        if self._are_final(positions):
+            return True
         if node not in self.nodes:
-            return self._are_final(positions)
+            return False
         if node in self.receivers:
             # A standby confirms transactions before it applies them. Only its spool shows which ones.
             if received is None or received.id != self.receivers[node]:
@@ -137,11 +184,13 @@ class InSync:
     def _describe_data(self, node: str, writer: str, received: Receipt | None) -> str:
         """Only `final` and `settled` prove that a node lacks anything. Otherwise, it often has all transactions."""
         doubt = f"may lack the last transactions that {writer} has written"
+        if node in self.receivers and received is not None and received.is_damaged:
+            return f"its spool is damaged, so it {doubt}"
         if node in self.receivers and (received is None or received.id != self.receivers[node]):
             return f"it has lost its spool, and {doubt}"
         if node in self.nodes:
             return "its disk lacks data that it had before"
-        if self.final is not None:
+        if self.final is not None and len(self.nodes) == 1:
             return f"its data differs from what {writer} had when it stopped"
         if since := self.out_of_sync_since.get(node):
             return f"it fell behind at {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(since))} UTC, and {doubt}"

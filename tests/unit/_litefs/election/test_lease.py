@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from litefs_django._litefs.databases.positions import Position, Txids
+from litefs_django._litefs.databases.positions import Position, Txids, format_positions
 from litefs_django._litefs.election import candidacy
 from litefs_django._litefs.election import lease as lease_module
 from litefs_django._litefs.election.candidacy import Candidacy
@@ -26,7 +26,7 @@ from litefs_django._litefs.raft import proposals
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules import state as states
-from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
@@ -65,6 +65,7 @@ class FakeMember:
         self.is_incomplete = False
         self.is_stopping = False
         self.positions: dict[str, Position] = {}
+        self.confirmed: dict[str, Position] | None = None
         self.starts: list[int] = []
         self.was_cut: list[str] = []
         self.api: ConsulApi
@@ -95,6 +96,9 @@ class FakeMember:
     def announce(self, positions: Txids | None, grants: int, *, is_allowed: bool) -> None:
         pass
 
+    def may_get_lease(self, name: str) -> bool:
+        return True
+
     def tell(self, **fields: object) -> None:
         self.notices.update(fields)
 
@@ -120,7 +124,8 @@ def lease(member: FakeMember, runner: asyncio.Runner, monkeypatch: pytest.Monkey
         lease = LeaseService(
             local,
             candidacy,
-            read_last=dict,
+            read_last=lambda: member.positions,
+            read_confirmed=lambda: member.confirmed,
             store_start=lambda grants, positions: member.store_start(grants),
             publish_deadline=member.published.append,
             cut_replication=member.was_cut.append,
@@ -431,6 +436,67 @@ async def test_only_an_orderly_stop_requires_the_last_transactions(
     assert await lease.acquire("s3", "") is DONE
     assert await lease.release("s3") is DONE
     assert member.state.in_sync == stopped
+
+
+def at(txid: int) -> dict[str, Position]:
+    return {"db": Position(txid, "a" * 16)}
+
+
+async def test_a_stop_while_the_standby_changes(lease: LeaseService, member: FakeMember) -> None:
+    """The change becomes valid, and then the release replaces it. No commit may count on web3 alone."""
+    member.in_sync = InSync(version=1, nodes=("web1", "web2"), receivers={"web2": "x"})
+    assert await lease.acquire("s1", "") is DONE
+    await asyncio.gather(*lease._tasks)
+    member.in_sync = member.state.in_sync
+    member.positions = at(7)
+    member.confirmed = at(6)
+    member.is_cut_off = True
+    change = InSync(version=member.in_sync.version + 1, nodes=("web1", "web3"), receivers={"web3": "y"})
+    assert not await lease.update_in_sync(change)
+    assert await lease.release("s1") is UNKNOWN
+    member.apply(member.waiting[0])
+    assert [record.receivers for record in lease.possible_records()] == [{"web3": "y"}, {"web2": "x"}]
+    member.is_cut_off = False
+    assert not await lease.update_in_sync(replace(change, version=change.version + 1))
+    member.heal()
+    assert member.state.in_sync.allows("web2", at(6), Receipt("x", at(6)))
+    assert member.state.in_sync.settled == format_positions(at(6))
+
+
+async def test_a_complete_replica_enters_the_record_with_the_grant(lease: LeaseService, member: FakeMember) -> None:
+    member.positions = at(7)
+    member.in_sync = InSync(version=1, nodes=("web1",)).stopped("web1", format_positions(at(7)))
+    member.peers = {"web2": replace(hello({"db": 7}, grants=0), copies=format_positions(at(7)))}
+    assert await lease.acquire("s1", "") is DONE
+    assert member.state.in_sync.allows("web2", at(7))
+
+
+@pytest.mark.parametrize(("theirs", "waits"), [(None, True), ({"db": 7}, True), ({"db": 6}, False)])
+async def test_a_node_without_the_final_positions_lets_others_try_first(
+    lease: LeaseService, member: FakeMember, theirs: Txids | None, waits: bool
+) -> None:
+    member.positions = at(6)
+    member.in_sync = InSync(version=1, nodes=("web1", "web2")).stopped("web2", format_positions(at(7)), at(6))
+    member.peers = {"web2": hello(theirs, grants=0)}
+    if waits:
+        assert await lease.acquire("s1", "") is REFUSED
+        await asyncio.sleep(candidacy.RESTART_WAIT)
+    assert await lease.acquire("s2", "") is DONE
+
+
+@pytest.mark.parametrize(("is_outdated", "outcome"), [(True, DONE), (False, REFUSED)])
+async def test_a_standby_whose_spool_does_not_continue_its_data(
+    lease: LeaseService, member: FakeMember, is_outdated: bool, outcome: Outcome
+) -> None:
+    async def review(applied: dict[str, Position]) -> None:
+        if is_outdated:
+            receipts.received = receipts.received.superseded(applied)
+
+    receipts = SimpleNamespace(received=Receipt("x", at(7)), arrived={}, has_followed=True, review=review)
+    member.api._candidacy._receipts = receipts
+    member.positions = at(5)
+    member.in_sync = InSync(version=1, nodes=("web1", "web2", "web3"), receivers={"web1": "x"})
+    assert await lease.acquire("s1", "") is outcome
 
 
 async def test_only_member_becomes_the_primary_with_a_disk_that_was_restored(

@@ -4,7 +4,8 @@ Run `python -m tests.unit._litefs.raft.in_sync_model`.
 
 A transaction is agreed once all nodes in the record have it, or the primary has stopped in an orderly way with it. No
 later primary may lack it. The model writes, replicates, updates the record, stops the primary, ends nodes in any way,
-and lets each node win the lease that is allowed to. Option --mistake breaks one rule, which the search must notice.
+and lets each node win the lease that is allowed to. After an orderly stop, a node that has everything must remain
+allowed until the next primary has changed the record. Option --mistake breaks one rule, which the search must notice.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 
 NAMES = ("a", "b", "c")
 DATABASE = "db"
-MISTAKES = ("anybody wins", "enters early", "forgets who stopped", "ignores positions")
+MISTAKES = ("anybody wins", "enters early", "forgets who is complete", "forgets who stopped", "ignores positions")
 
 # The transactions of a node, by number.
 History = tuple[int, ...]
@@ -43,13 +44,17 @@ class Limits(NamedTuple):
 
 
 class Cluster(NamedTuple):
-    """One state. `following` are the nodes that have connected to the current primary."""
+    """One state. `following` are the nodes that have connected to the current primary.
+
+    `complete` were running and had the final positions when the primary got the lease. Its first record empties that.
+    """
 
     histories: tuple[History, ...]
     up: frozenset[str] = frozenset(NAMES)
     primary: str | None = None
     following: frozenset[str] = frozenset()
     writing_on: frozenset[str] = frozenset()  # former primaries that do not know it yet
+    complete: frozenset[str] = frozenset()
     nodes: tuple[str, ...] = ()
     settled: History = ()
     final: History | None = None
@@ -116,12 +121,21 @@ def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator
         for name in cluster.up.intersection(limits.data_nodes):
             known = parsed(cluster.settled if mistake == "ignores positions" else cluster.history(name))
             if mistake == "anybody wins" or record(cluster).allows(name, known):
-                yield with_record(cluster, record(cluster).granted(name))._replace(
-                    primary=name,
-                    following=frozenset(),
-                    writing_on=cluster.writing_on - {name},
-                    grants=cluster.grants + 1,
-                )
+                yield _granted(cluster, name, limits, mistake)
+
+
+def _granted(cluster: Cluster, name: str, limits: Limits, mistake: str) -> Cluster:
+    running = cluster.up.intersection(limits.data_nodes)
+    proposed = record(cluster)
+    if mistake != "forgets who is complete":
+        proposed = proposed.with_complete({other: parsed(cluster.history(other)) for other in running})
+    return with_record(cluster, proposed.granted(name))._replace(
+        primary=name,
+        following=frozenset(),
+        writing_on=cluster.writing_on - {name},
+        complete=frozenset(other for other in running if cluster.history(other) == cluster.final),
+        grants=cluster.grants + 1,
+    )
 
 
 def _writes(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
@@ -154,7 +168,7 @@ def _updates(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster
         common = min((common_part(source, cluster.history(name)) for name in nodes), key=len)
         settled = max(cluster.settled, common, key=len)
         new = replace(record(cluster), nodes=tuple(sorted(nodes)), settled=positions(settled))
-        yield with_record(cluster, new)
+        yield with_record(cluster, new)._replace(complete=frozenset())
 
 
 def _stopped(cluster: Cluster, name: str, mistake: str) -> Cluster:
@@ -162,7 +176,8 @@ def _stopped(cluster: Cluster, name: str, mistake: str) -> Cluster:
     history = cluster.history(name)
     if mistake != "forgets who stopped":
         cluster = with_record(cluster, record(cluster).stopped(name, positions(history)))
-    return cluster._replace(primary=None, up=cluster.up - {name}, following=frozenset(), agreed=history)
+    down = cluster._replace(primary=None, up=cluster.up - {name})
+    return down._replace(following=frozenset(), complete=frozenset(), agreed=history)
 
 
 def _failures(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
@@ -172,7 +187,8 @@ def _failures(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
             yield cluster._replace(up=cluster.up | {name})
             # The positions in the record are some seconds old, but not for all the time that a new disk takes.
             if cluster.lost_disks < limits.lost_disks and cluster.history(name) and cluster.settled == cluster.agreed:
-                yield cluster.with_history(name, ())._replace(lost_disks=cluster.lost_disks + 1)
+                emptied = cluster.with_history(name, ())
+                yield emptied._replace(lost_disks=cluster.lost_disks + 1, complete=cluster.complete - {name})
             continue
         down = cluster._replace(up=cluster.up - {name}, writing_on=cluster.writing_on - {name})
         yield down._replace(
@@ -202,12 +218,20 @@ def explore(
 
 
 def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
-    """Return the number of states, and the way to the first state in which a primary lacks agreed transactions."""
+    """Return the number of states, and the way to the first one that breaks a promise."""
     return explore(
         Cluster(histories=((),) * len(NAMES)),
         lambda it: map(with_agreed, following_states(it, limits, mistake)),
-        lambda it: it.primary is not None and it.history(it.primary)[: len(it.agreed)] != it.agreed,
+        lambda it: _lacks_agreed(it) or _refuses_complete_node(it),
     )
+
+
+def _lacks_agreed(cluster: Cluster) -> bool:
+    return cluster.primary is not None and cluster.history(cluster.primary)[: len(cluster.agreed)] != cluster.agreed
+
+
+def _refuses_complete_node(cluster: Cluster) -> bool:
+    return any(not record(cluster).allows(name, parsed(cluster.history(name))) for name in cluster.complete)
 
 
 def _main() -> int:
@@ -219,7 +243,7 @@ def _main() -> int:
     parser.add_argument("--mistake", choices=MISTAKES, default="")
     options = vars(parser.parse_args())
     count, way = search(mistake=options.pop("mistake"), limits=Limits(**options))
-    result = "a primary lacks agreed transactions" if way else "no agreed transaction is lost"
+    result = "the last one breaks a promise" if way else "no agreed transaction is lost"
     sys.stdout.write("".join(f"{cluster}\n" for cluster in way) + f"{count:,} states; {result}\n")
     return 1 if way else 0
 

@@ -4,7 +4,7 @@ No primary may lack an acknowledged transaction. The model writes, sends, spools
 changes the standbys, stores the record on each disk, ends processes and machines, cuts the power of all, restores an
 old image of a disk, and cuts the primary off. It lets each node win the lease that InSync.allows, also with
 transactions that it fetches from another one. And at any moment, each majority must be able to continue after a power
-cut, unless the primary lacks standbys. Option --mistake breaks one rule, which the search must notice.
+cut, unless the last primary has lacked standbys. Option --mistake breaks one rule, which the search must notice.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from litefs_django._litefs.databases.positions import has_reached
 from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.synchronous.standby import required_nodes
-from tests.unit._litefs.raft.in_sync_model import History, explore, parsed, positions
+from tests.unit._litefs.raft.in_sync_model import History, explore, history_of, parsed, positions
 
 NAMES = "abcde"
 MISTAKES = (
@@ -34,10 +34,12 @@ MISTAKES = (
     "ignores the settled positions",
     "ignores what was received",
     "no replay",
+    "no wait for the last record",
     "no wait for the record",
     "no wait while a node enters",
+    "stops without its standbys",
 )
-MISTAKES_OF_FIVE = ("one standby", "the first confirmation counts")
+MISTAKES_OF_FIVE = ("insists on a replaced history", "one standby", "the first confirmation counts")
 
 _MAX_STEPS = 150
 
@@ -69,21 +71,29 @@ def _standby_count(limits: Limits, mistake: str) -> int:
 
 
 class Record(NamedTuple):
-    """InSync, but hashable. `final` is where the last primary stopped."""
+    """InSync, but hashable. `final` is where the last primary stopped.
+
+    `is_full` is only in the model: True if the last primary that has changed the nodes had all its standbys.
+    """
 
     version: int = 0
     nodes: tuple[str, ...] = ()
     receivers: tuple[tuple[str, int], ...] = ()
     settled: History = ()
     final: History | None = None
+    is_full: bool = False
 
     def in_sync(self) -> InSync:
         return _in_sync(self)
 
-    def granted(self, name: str, term: int) -> Record:
-        new = self.in_sync().in_term(term).granted(name)
-        receivers = tuple((name, int(id)) for name, id in new.receivers.items())
-        return self._replace(version=new.version, nodes=new.nodes, receivers=receivers, final=None)
+    def changed_to(self, new: InSync) -> Record:
+        return self._replace(
+            version=new.version,
+            nodes=new.nodes,
+            receivers=tuple((name, int(id)) for name, id in new.receivers.items()),
+            settled=history_of(new.settled),
+            final=None if new.final is None else history_of(new.final),
+        )
 
 
 @cache
@@ -107,6 +117,9 @@ class Node(NamedTuple):
     Its disk has `applied` (LiteFS's files), `received` (with the spool) and `stored` (the record). `arrived` is on the
     way to LiteFS, and will reach it if `has_data`. `follows` is the grant whose primary the node reads from, 0 without
     one. It confirms nothing until LiteFS has applied what it lacked when it connected (`lacked`, then None).
+
+    The spool has only what follows the first `spool_start` transactions. It `is_outdated` from a new connection until
+    the next confirmation.
     """
 
     applied: History = ()
@@ -117,12 +130,20 @@ class Node(NamedTuple):
     has_data: bool = True
     id: int = 0
     follows: int = 0
+    spool_start: int = 0
+    is_outdated: bool = False
 
     def restarted(self) -> Node:
         return self._replace(follows=0, arrived=self.applied, lacked=(), has_data=True)
 
     def replayed(self) -> History:
-        return self.received if is_prefix(self.applied, self.received) else self.applied
+        is_continued = is_prefix(self.applied, self.received) and len(self.applied) >= self.spool_start
+        return self.received if is_continued else self.applied
+
+    def spooled(self, received: History) -> Node:
+        """Return the node with these transactions in its spool. They replace those that LiteFS has applied."""
+        start = len(self.received) if is_prefix(self.received, self.applied) else self.spool_start
+        return self._replace(received=received, spool_start=start)
 
 
 class Primary(NamedTuple):
@@ -130,6 +151,7 @@ class Primary(NamedTuple):
 
     `reports` are the last messages of the other nodes: id and transactions. `entering` are the next standbys with their
     ids, and `target` is what the new ones must have first. `since` is the first version with the valid record's nodes.
+    `stopped` is the record of a release that is on its way.
     """
 
     name: str
@@ -139,6 +161,7 @@ class Primary(NamedTuple):
     entering: tuple[tuple[str, int], ...] = ()
     target: History = ()
     since: int = 0
+    stopped: Record | None = None
 
 
 class Cluster(NamedTuple):
@@ -189,7 +212,7 @@ def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator
     if cluster.primary is not None:
         yield from _follow(cluster, cluster.primary, limits)
         yield from _change_standby(cluster, cluster.primary, limits, mistake)
-        yield from _lose_lease(cluster, cluster.primary)
+        yield from _lose_lease(cluster, cluster.primary, mistake)
     else:
         for majority in combinations(limits.names, limits.nodes // 2 + 1):
             yield from _elect(cluster, majority, limits, mistake)
@@ -199,7 +222,7 @@ def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator
 def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
     """Write, send and acknowledge."""
     own = cluster.node(primary.name).applied
-    if cluster.transactions < limits.transactions:
+    if cluster.transactions < limits.transactions and primary.stopped is None:
         new = (*own, cluster.transactions)
         after = cluster.changed(primary.name, applied=new, arrived=new)
         yield after._replace(transactions=cluster.transactions + 1)
@@ -211,13 +234,21 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
             is_early = mistake == "confirms from memory" and node.lacked is None
             yield _report(after, role, name, new) if is_early else after
         if node.follows == primary.grant and node.lacked is None and node.received != node.arrived:
-            yield _report(cluster.changed(name, received=node.arrived), role, name, node.arrived)
+            yield _report(cluster.changed(name, **node.spooled(node.arrived)._asdict()), role, name, node.arrived)
         if node.follows == primary.grant and node.lacked is not None and _has_applied(node, node.lacked, mistake):
-            yield _report(cluster.changed(name, received=node.applied, lacked=None), role, name, node.applied)
+            emptied = node._replace(received=node.applied, spool_start=len(node.applied), is_outdated=False)
+            yield _report(cluster.changed(name, **emptied._replace(lacked=None)._asdict()), role, name, node.applied)
+    yield from _acknowledge(cluster, primary, limits, mistake)
+
+
+def _acknowledge(cluster: Cluster, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
+    own = cluster.node(primary.name).applied
     storing = sum(node.stored.version >= primary.since for node in cluster.nodes)
     if 2 * storing < limits.nodes and mistake != "no wait for the record":
         return
     records = primary.records[:1] if mistake == "forgets proposals" else primary.records
+    if primary.stopped is not None and mistake != "no wait for the last record":
+        records = (*records, primary.stopped)
     required = required_nodes(primary.name, set(limits.data_nodes) - {primary.name}, map(_in_sync, records))
     if mistake != "no wait while a node enters":
         required |= {(name, str(id)) for name, id in primary.entering}
@@ -232,7 +263,8 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
 def _has_applied(node: Node, lacked: History, mistake: str) -> bool:
     if mistake == "confirms another history":
         return has_reached(parsed(node.applied), parsed(lacked))
-    return is_prefix(lacked, node.applied)
+    # LiteFS is at a position that this connection has delivered.
+    return is_prefix(lacked, node.applied) and is_prefix(node.applied, node.arrived)
 
 
 def _report(cluster: Cluster, role: str, name: str, received: History) -> Cluster:
@@ -270,7 +302,15 @@ def _use_image(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
     settled = min((node.stored.settled for node in cluster.nodes), key=len)
     if not _leads(cluster, name) and len(image.replayed()) < len(settled):
         restored = cluster.changed(name, **image._asdict())
+        restored = restored._replace(primary=_disconnected(cluster.primary, name), old=_disconnected(cluster.old, name))
         yield restored._replace(is_restored=True, acknowledged=cluster.acknowledged & set(settled))
+
+
+def _disconnected(primary: Primary | None, name: str) -> Primary | None:
+    """Return the primary without the report of this node."""
+    if primary is None:
+        return None
+    return primary._replace(reports=tuple(each for each in primary.reports if each[0] != name))
 
 
 def _leads(cluster: Cluster, name: str) -> bool:
@@ -286,8 +326,11 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
             continue
         if node.has_data and node.applied != node.arrived:
             continue
-        arrived = node.applied if is_prefix(node.applied, own) else ()
-        follower = cluster.changed(name, follows=primary.grant, arrived=arrived, has_data=True, lacked=own)
+        # A node with another history gets a snapshot.
+        arrived = node.applied if is_prefix(node.applied, own) else own
+        follower = cluster.changed(
+            name, follows=primary.grant, arrived=arrived, has_data=True, lacked=own, is_outdated=True
+        )
         old = cluster.old
         yield follower._replace(old=None if old is not None and old.name == name else old)
 
@@ -295,7 +338,7 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
 def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
     own = cluster.node(primary.name).applied
     valid = primary.records[0]
-    may_change = cluster.changes < limits.changes and len(primary.records) == 1
+    may_change = cluster.changes < limits.changes and len(primary.records) == 1 and primary.stopped is None
     changing = cluster._replace(changes=cluster.changes + 1)
     following = valid._replace(version=valid.version + 1)
     if may_change and not primary.entering:
@@ -305,7 +348,7 @@ def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake:
             for standbys in combinations(able, count + 1):
                 yield cluster._replace(primary=primary._replace(entering=standbys, target=target))
         if valid.nodes != (primary.name,):
-            new = following._replace(nodes=(primary.name,), receivers=())
+            new = following._replace(nodes=(primary.name,), receivers=(), is_full=False)
             yield changing._replace(primary=primary._replace(records=(valid, new)))
         is_everywhere = all(cluster.node(name).applied == own for name in valid.nodes)
         if limits.images and valid.nodes and valid.settled != own and is_everywhere:
@@ -314,6 +357,7 @@ def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake:
         ready = {(name, id) for name, id, received in primary.reports if is_prefix(primary.target, received)}
         if set(primary.entering) <= {*ready, *valid.receivers}:
             new = following._replace(nodes=(primary.name, *dict(primary.entering)), receivers=primary.entering)
+            new = new._replace(is_full=len(new.receivers) == _standby_count(limits, mistake))
             yield changing._replace(primary=primary._replace(records=(valid, new), entering=(), target=()))
     for record in primary.records[1:]:
         # Others apply it before the primary learns that.
@@ -325,13 +369,24 @@ def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake:
             yield cluster._replace(primary=primary._replace(records=(record,), since=since))
 
 
-def _lose_lease(cluster: Cluster, primary: Primary) -> Iterator[Cluster]:
+def _lose_lease(cluster: Cluster, primary: Primary, mistake: str) -> Iterator[Cluster]:
     """The primary is cut off, or stops in an orderly way."""
     if cluster.old is None:
         yield cluster._replace(primary=None, old=primary)
-    final = cluster.node(primary.name).applied
-    stopped = Record(version=cluster.record.version + 1, nodes=(primary.name,), settled=final, final=final)
+    stopped = primary.stopped or _stopped_record(cluster, primary, mistake)
     yield cluster._replace(primary=None, record=stopped)
+    if primary.stopped is None and len(primary.records) > 1:
+        # The proposed record may become valid before the release.
+        yield cluster._replace(primary=primary._replace(stopped=stopped))
+
+
+def _stopped_record(cluster: Cluster, primary: Primary, mistake: str) -> Record:
+    valid = primary.records[0]._replace(version=primary.records[-1].version)
+    reports = {name: received for name, _, received in primary.reports}
+    common = min((reports.get(name, ()) for name in valid.nodes if name != primary.name), key=len, default=())
+    confirmed = None if mistake == "stops without its standbys" else parsed(common)
+    final = positions(cluster.node(primary.name).applied)
+    return valid.changed_to(valid.in_sync().stopped(primary.name, final, confirmed))
 
 
 def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: str) -> Iterator[Cluster]:
@@ -350,7 +405,11 @@ def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: s
         own = _before_election(node, mistake)
         if mistake == "anybody wins" or _allows(valid, name, node, mistake):
             grant = cluster.grants + 1
-            record = valid.granted(name, term)
+            copies = {other: parsed(cluster.node(other).applied) for other in majority if other in limits.data_nodes}
+            proposed = valid.in_sync()
+            if mistake != "stops without its standbys":
+                proposed = proposed.with_complete(copies)
+            record = valid.changed_to(proposed.in_term(term).granted(name))
             primary = Primary(name=name, grant=grant, records=(record,), since=record.version)
             old = cluster.old if cluster.old is not None and cluster.old.name != name else None
             ahead = {own, *(it.applied for it in up if is_prefix(own, it.applied))}
@@ -368,7 +427,11 @@ def _allows(record: Record, name: str, node: Node, mistake: str) -> bool:
     received = own if mistake == "ignores what was received" else node.received
     if mistake == "ignores the settled positions":
         record = record._replace(settled=())
-    return record.in_sync().allows(name, parsed(own), Receipt(str(node.id), parsed(received)))
+    receipt = Receipt(str(node.id), parsed(received))
+    if node.is_outdated and mistake not in ("insists on a replaced history", "no replay"):
+        # The empty history stands for the data at the start. It has no position, so nothing remains of the receipt.
+        receipt = receipt.superseded(parsed(own)) if own else Receipt(receipt.id, {})
+    return record.in_sync().allows(name, parsed(own), receipt)
 
 
 def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
@@ -390,11 +453,12 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
             yield failed.changed(name, has_data=False, follows=0)
 
 
-def _first_state(limits: Limits, mistake: str) -> Cluster:
+def first_state(limits: Limits, mistake: str) -> Cluster:
     if limits.is_new:
         return Cluster(nodes=(Node(),) * limits.nodes)
     name, *standbys = list(NAMES[: 1 + _standby_count(limits, mistake)])
     record = Record(version=1, nodes=(name, *standbys), receivers=tuple((each, 0) for each in standbys))
+    record = record._replace(is_full=True)
     primary = Primary(name=name, grant=1, records=(record,), since=1, reports=tuple((each, 0, ()) for each in standbys))
     cluster = Cluster(nodes=(Node(stored=record),) * limits.nodes, record=record, primary=primary, grants=1)
     for each in standbys:
@@ -405,9 +469,9 @@ def _first_state(limits: Limits, mistake: str) -> Cluster:
 def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
     """Return the number of states, and the way to the first one that breaks a promise."""
     return explore(
-        _first_state(limits, mistake),
+        first_state(limits, mistake),
         lambda it: following_states(it, limits, mistake),
-        lambda it: _lacks_acknowledged(it) or _has_no_successor(it, limits, mistake),
+        lambda it: _lacks_acknowledged(it) or has_no_successor(it, limits, mistake),
     )
 
 
@@ -415,12 +479,12 @@ def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list
     """Do the same for random orders of events, which can be longer."""
     chance, states = random.Random(seed), 0
     for _ in range(walks):
-        way = [_first_state(limits, mistake)]
+        way = [first_state(limits, mistake)]
         while len(way) < _MAX_STEPS and (following := list(following_states(way[-1], limits, mistake))):
             # With equal chances, nodes would fail before anything has happened.
             weights = [_chance(way[-1], each) for each in following]
             way += chance.choices(following, weights)
-            if _lacks_acknowledged(way[-1]) or _has_no_successor(way[-1], limits, mistake):
+            if _lacks_acknowledged(way[-1]) or has_no_successor(way[-1], limits, mistake):
                 return states + len(way), way
         states += len(way)
     return states, []
@@ -435,25 +499,15 @@ def _lacks_acknowledged(cluster: Cluster) -> bool:
     return cluster.primary is not None and not cluster.acknowledged <= set(cluster.node(cluster.primary.name).applied)
 
 
-def _has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
-    """Return True if a majority could not continue after a power cut, although its newest record has all standbys."""
+def has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
+    """Return True if a majority could not continue after a power cut, although there were enough standbys."""
     if cluster.is_restored:
         return False
     for names in combinations(limits.names, limits.nodes // 2 + 1):
         record = _newest(cluster.node(name).stored for name in names)
-        if len(record.receivers) < _standby_count(limits, mistake):
-            continue
-        nodes = [cluster.node(name) for name in record.nodes]
-        # The second standby of a failed primary may just be giving up transactions that the new one lacks.
-        if limits.nodes > 3 and any(_is_between_histories(node) for node in nodes):
-            continue
-        if not any(_allows(record, name, cluster.node(name), mistake) for name in names):
+        if record.is_full and not any(_allows(record, name, cluster.node(name), mistake) for name in names):
             return True
     return False
-
-
-def _is_between_histories(node: Node) -> bool:
-    return not is_prefix(node.applied, node.received) and not is_prefix(node.received, node.applied)
 
 
 def _main() -> int:

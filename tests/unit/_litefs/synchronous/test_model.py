@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from tests.support.variants import slow
-from tests.unit._litefs.synchronous.model import MISTAKES, MISTAKES_OF_FIVE, Limits, search, walk
+from tests.unit._litefs.raft.in_sync_model import History, explore
+from tests.unit._litefs.synchronous.model import (
+    MISTAKES,
+    MISTAKES_OF_FIVE,
+    Cluster,
+    Limits,
+    first_state,
+    following_states,
+    has_no_successor,
+    search,
+    walk,
+)
 
 # Small enough for seconds. "confirms another history" needs three nodes with data, and hours (tests/README.md).
 LIMITS = Limits(witnesses=1, transactions=1, failures=1, changes=1)
@@ -31,6 +44,40 @@ def test_random_orders_with_three_nodes() -> None:
 def test_the_model_notices_each_mistake(mistake: str) -> None:
     images = 1 if mistake == "ignores the settled positions" else 0
     assert search(LIMITS._replace(images=images), mistake)[1] or walk(THREE, mistake, walks=5000, seed=1)[1]
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [
+        pytest.param(LIMITS._replace(transactions=0, grants=3, failures=0, changes=0), id="it gets the lease again"),
+        pytest.param(LIMITS._replace(failures=0, changes=0), id="its last transaction is not sent"),
+    ],
+)
+def test_each_majority_continues_after_the_primary_has_stopped(limits: Limits) -> None:
+    assert search(limits, "stops without its standbys")[1]
+    assert not search(limits)[1]
+
+
+@pytest.mark.parametrize(
+    ("applied", "received"),
+    [pytest.param((), (0,), id="another transaction"), pytest.param((0,), (0, 1), id="an earlier snapshot")],
+)
+def test_the_second_standby_continues_with_a_replaced_history(applied: History, received: History) -> None:
+    """Only c has received the last transactions of a. Then b takes over, replaces them on c, and fails, too."""
+    limits = Limits(nodes=5, transactions=2, grants=3, failures=0, changes=0)
+    first = first_state(limits, "")._replace(primary=None, transactions=len(received))
+    first = first.changed("a", applied=received, arrived=received)
+    first = first.changed("c", applied=applied, arrived=applied, received=received, spool_start=len(applied))
+
+    def following(cluster: Cluster) -> Iterator[Cluster]:
+        for each in following_states(cluster, limits, ""):
+            are_others_idle = all(each.node(name) == first.node(name) for name in "ade")
+            if are_others_idle and each.primary is not None and each.primary.name == "b":
+                yield each
+
+    _, way = explore(first, following, lambda each: has_no_successor(each, limits, "insists on a replaced history"))
+    assert way[-1].node("c").is_outdated
+    assert not has_no_successor(way[-1], limits, "")
 
 
 FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)

@@ -57,6 +57,7 @@ class Replica:
         self.sent: list[Message] = []
         monkeypatch.setattr(self.member.connections, "send_now", lambda node, message: self.sent.append(message))
         self.applied = at(5)
+        self.followed = "s/4"
         self.questions = 0  # for LiteFS's positions
         self.start()
 
@@ -64,7 +65,7 @@ class Replica:
         """Start the lease process."""
         incoming: Any = Incoming()
         self.spool = Spool(self.directory)
-        keeper = Safekeeper(self.spool, self._read_positions, self._has_applied)
+        keeper = Safekeeper(self.spool, self._read_positions, self._has_applied, lambda: self.followed)
         self.receipts = ReceiptSender(self.member, incoming, keeper)
 
     def _read_positions(self) -> dict[str, Position]:
@@ -153,6 +154,47 @@ async def test_a_restart_forgets_nothing(web2: Replica) -> None:
     assert web2.receipts.received == Receipt("", {})
 
 
+@pytest.mark.parametrize("restarts", [True, False])
+async def test_a_damaged_spool_does_not_count(web2: Replica, restarts: bool) -> None:
+    connection = await web2.connect()
+    for txid in (6, 7):
+        web2.receive(connection, txid)
+        await web2.wait_for_confirmation(txid)
+    connection.close()
+    id = web2.spool.id
+    content = web2.spool.path.read_bytes()
+    web2.spool.path.write_bytes(content[:4700] + b"damage" + content[4706:])
+    web2.followed = "s/5"
+    if restarts:
+        web2.spool.close()
+        web2.start()
+    assert [each.position.txid for each in web2.spool.read()] == [6]
+    await web2.receipts.review(at(6))
+    assert web2.receipts.received == Receipt("", at(6 if restarts else 7), is_damaged=True)
+    await web2.connect(6, 7)
+    assert web2.receipts.received == Receipt(web2.spool.id, at(7))
+    assert web2.spool.id not in ("", id)
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+async def test_only_a_later_primary_replaces_what_was_confirmed(web2: Replica, restarts: bool) -> None:
+    connection = await web2.connect()
+    web2.receive(connection, 6)
+    await web2.wait_for_confirmation(6)
+    connection.close()
+    if restarts:
+        web2.spool.close()
+        web2.start()
+    await web2.receipts.review(at(4))
+    assert web2.receipts.received.positions == at(6), "LiteFS has lost data"
+    web2.followed = "s/5"
+    for lost in ({}, at(0)):
+        await web2.receipts.review(lost)
+        assert web2.receipts.received.positions == at(6), "LiteFS has lost the database"
+    await web2.receipts.review(at(4))
+    assert web2.receipts.received == Receipt(web2.spool.id, at(4))
+
+
 async def test_a_new_connection(web2: Replica) -> None:
     """LiteFS may not have received everything that was confirmed. The spool keeps that until the primary resends it."""
     connection = await web2.connect()
@@ -214,7 +256,7 @@ async def test_a_disk_that_hangs_or_is_slow(web2: Replica, monkeypatch: pytest.M
 async def test_an_error_in_the_thread_reaches_the_event_loop(web2: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     errors: list[BaseException] = []
     on_task_error(errors.append)
-    monkeypatch.setattr(web2.spool, "clear", lambda: 1 / 0)
+    monkeypatch.setattr(web2.spool, "clear", lambda followed: 1 / 0)
     web2.receipts.open_connection().feed(frame(1, READY))
     await wait(lambda: errors)
     assert isinstance(errors[0], ZeroDivisionError)

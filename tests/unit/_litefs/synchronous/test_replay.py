@@ -40,7 +40,7 @@ def test_replay(
     monkeypatch.setattr(replay, "apply_files", apply_files)
     readers_file: Any = None
     with closing(Spool(tmp_path)) as spool:
-        spool.clear()
+        spool.clear("s/1")
         spool.append([Transaction("db", Position(txid, CHECKSUM), ltx(txid, CHECKSUM, 100)) for txid in (6, 7, 8)])
         has_replayed = replay.replay(spool, "", readers_file, {"db": applied}, {"db": Position(target, CHECKSUM)})
     assert files == [ltx(txid, CHECKSUM, 100) for txid in replayed]

@@ -122,6 +122,10 @@ async def test_a_commit_waits_for_the_standby(tmp_path: Path) -> None:
         web1.confirm("web2", 6)
         assert web1.file.has_received("db", 6)
         assert not web1.file.has_received("other", 1)
+        web1.confirm("web2", 6, id="")
+        assert web1.standby.confirmed == {"db": Position(6, "a" * 16)}, "it remains after the stream's end"
+        web1.standby.begin(2)
+        assert web1.standby.confirmed == {}
 
 
 async def test_a_cluster_without_databases_has_a_standby(tmp_path: Path) -> None:
@@ -355,6 +359,22 @@ async def test_nothing_is_acknowledged_before_a_majority_has_stored_the_record(t
         web1.stored_version = web1.record.version
         web1.standby.on_change()
         assert web1.file.state() is State.ALONE
+
+
+async def test_a_cut_off_primary_does_not_blame_the_disks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with primary(tmp_path) as web1:
+        web1.member._file.update(member_list=MemberList(names=NAMES, version=1))
+        web1.stored_version = 0
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.is_raft_stalled = True
+        web1.connect()
+        await asyncio.sleep(10 * TTL)
+        web1.connect("web2")
+        await asyncio.sleep(TTL)
+        assert "Check the disks" not in caplog.text
+        await asyncio.sleep(10 * TTL)
+        assert caplog.text.count("Check the disks") == 1
 
 
 async def test_a_change_and_its_reversal_become_valid_at_once(tmp_path: Path) -> None:

@@ -65,6 +65,36 @@ def test_after_an_orderly_stop_only_nodes_with_everything_may_become_the_primary
 
 
 WITH_STANDBYS = InSync(nodes=("web1", "web2", "web3"), receivers={"web2": "a", "web3": "b"})
+
+
+def test_standbys_remain_in_the_record_after_an_orderly_stop() -> None:
+    stopped = WITH_STANDBYS.stopped("web1", {"db": str(at(7)["db"])}, confirmed=at(6))
+    for record in (stopped, stopped.granted("web1"), stopped.granted("web4")):
+        assert record.allows("web2", at(6), Receipt("a", at(6))), "7 was not acknowledged"
+        assert not record.allows("web2", at(6), Receipt("a", at(7)))
+        assert not record.allows("web2", at(5), Receipt("a", at(5))), "an old image"
+        assert not record.allows("web1", at(5)), "an old image"
+        assert not record.allows("web5", at(6))
+    assert stopped.allows("web2", at(7), Receipt("", {}, is_damaged=True)), "it needs no spool"
+
+
+def test_complete_nodes_enter_the_record_with_the_next_primary() -> None:
+    copies = {"web2": at(5), "web3": at(5), "web4": at(5, "b"), "web5": at(6)}
+    assert RECORD.with_complete(copies) is RECORD
+    stopped = RECORD.stopped("web1", SETTLED)
+    proposed = stopped.with_complete(copies)
+    assert newest(stopped, proposed).granted("web1").nodes == ("web1", "web2", "web3")
+    assert not proposed.out_of_sync_since
+
+
+def test_refusal_with_a_damaged_spool() -> None:
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "a"})
+    assert record.refusal("web2", received=Receipt("", {}, is_damaged=True)) == (
+        "its spool is damaged, so it may lack the last transactions that web1 has written. Start web1. If that data "
+        "is lost for good, run manage.py litefs_promote NODE --accept-data-loss"
+    )
+
+
 DOUBT = "may lack the last transactions that web1"
 
 
