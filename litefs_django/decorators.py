@@ -43,7 +43,8 @@ def handles_not_primary(view: View) -> View:
 def never_repeat(view: View) -> View:
     """Start the view at most once for each request, even if the primary fails. Use it for views that charge a card.
 
-    After a failure, the visitor is then asked to check the result. It also works below @runs_on_primary.
+    After a failure, the visitor gets the page "Saved" or a 504. Like @writes, it sends each request to the primary. It
+    also works below @runs_on_primary.
     """
     decorated = _in_context(view, _only_once)
     read_or_write.mark_view(decorated, read_or_write.WRITES)

@@ -35,7 +35,7 @@ _MAX_KEYS = 1000  # visitors can ask for any number of missing names
 
 
 class Backlog:
-    """The keys for which this node's copy is too old, until it has the transaction `txid`.
+    """The keys that this node reads from the primary until it has the transaction `txid`.
 
     A key includes all paths below it. `publish` gets each new `txid`, which is 0 without any keys.
     """

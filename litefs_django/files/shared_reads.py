@@ -1,7 +1,7 @@
 """Reads a shared directory from its database, which is several times faster than through the mount.
 
 If the database lacks a file, the mount decides: it also has the files that are being written, and waits for those
-that have not reached this node yet. While it reads any of them from the primary, it decides about all files.
+that have not reached this node yet. While the mount reads any file from the primary, all reads go through it.
 """
 
 from __future__ import annotations

@@ -81,8 +81,8 @@ OPEN = replace(UNKNOWN)
 SAVED = ErrorPage(
     502,
     "Saved",
-    "Your changes were saved, at least in part, but the server failed before it could show the result. Check them "
-    "instead of sending them again.",
+    "Your changes were saved, at least in part, but the server did not send the result. Check your changes, and do "
+    "not send them again.",
 )
 LOOP = ErrorPage(508, "Loop detected", "The request was forwarded to the wrong node.")
 

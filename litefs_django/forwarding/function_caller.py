@@ -46,7 +46,7 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_u
         request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
         run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
     if _is_saved_page(response):
-        message = f"{name} has saved its changes, at least in part, but the primary failed before it sent the result."
+        message = f"{name} has saved its changes, at least in part, but the primary did not send the result."
         raise ResultLost(message, DEFAULT_DB_ALIAS)
     # If the function has run in this process, the response has its original exception.
     error = getattr(response, "error", None)
@@ -56,7 +56,7 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_u
 
 
 def _is_saved_page(response: HttpResponseBase) -> bool:
-    """A proxy can send the same status, but no outcome."""
+    """Return True for the page "Saved". A proxy's 502 has no outcome header."""
     is_from_proxy = isinstance(response, PrimaryResponse) and response.outcome is None
     return response.status_code == error_pages.SAVED.status and not is_from_proxy
 

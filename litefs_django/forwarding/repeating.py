@@ -31,8 +31,9 @@ from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.signing import Delivery, DeliveryKind
 
-# Seconds in which the other processes of a killed node end, and then for its LiteFS to answer.
+# Seconds for the other processes of a killed node to end.
 _DYING_TIME = 0.05
+# Seconds for its LiteFS to answer.
 _ANSWER_TIMEOUT = 1.0
 # Seconds before a node of format 7 is offered an id again. It may have been upgraded.
 _OLD_FORMAT_TIME = 10.0
@@ -54,7 +55,7 @@ class Repeats:
 
     @property
     def is_possible(self) -> bool:
-        """False if the request was sent without an id, so that nobody can tell if it is saved."""
+        """False if the request was sent without an id, so its outcome cannot be checked."""
         return bool(self._id)
 
     def next_delivery(self, primary: str) -> Delivery | None:
@@ -110,7 +111,7 @@ def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestSta
     databases: list[Any] = [each for each in connections.all() if getattr(each, "is_on_litefs", False)]
     markers = [marker for database in databases for marker in request_ids.find_markers(database, delivery.id)]
     if not all(database.connection.is_writable for database in databases):
-        raise state.stop(OperationalError("Only the primary can tell if it is saved."), StopReason.NODE)
+        raise state.stop(OperationalError("Only the primary can check whether the request is saved."), StopReason.NODE)
     if any(marker.is_saved for marker in markers):
         response = error_pages.SAVED.response(request)
         log.log_response_or_print(request, response)
@@ -125,5 +126,5 @@ def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestSta
     for marker in markers:
         state.side_effects.merge(marker.key.removeprefix(delivery.id))
     state.side_effects.begin_attempt()
-    logger.warning("%s is sent again, because a primary has failed before it was saved.", describe(request))
+    logger.warning("%s is sent again, because the primary failed before saving it.", describe(request))
     return None

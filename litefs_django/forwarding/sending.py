@@ -214,8 +214,8 @@ class Forwarder:
             self.repeats.record_old_format(primary.name)
 
     def _check_answer(self, primary: Node, response: PrimaryResponse, began: float) -> Steps[HttpResponseBase | None]:
-        """Return the response; None if it does not tell the visitor what has become of the request."""
-        # A response without an outcome comes from the server or a proxy, which know nothing about an earlier run.
+        """Return the response; None if the request's outcome is still open."""
+        # A response without an outcome comes from the server or a proxy, so it does not cover an earlier run.
         is_usable = not self.repeats.is_unanswered and response.status_code not in PROXY_ERRORS
         is_final = is_usable if response.outcome is None else response.outcome == signing.FINAL
         if is_final or self.original.delivery is None:
@@ -243,7 +243,7 @@ class Forwarder:
         yield from self.repeats.record_silence(primary, self.original.delivery, has_timed_out=has_timed_out)
 
     def _exclude_time_in_view(self, began: float) -> None:
-        """Do so only once, or a primary that never answers could keep the request waiting for ever."""
+        """Exclude the view's time from the wait, but only once: otherwise a silent primary could extend it forever."""
         if not self.repeats.is_unanswered:
             self.wait.exclude_time_since(began)
 

@@ -121,7 +121,7 @@ class Wait:
             return self not in _waiting and any(node in other.unreachable for other in _paused)
 
     def must_follow_others(self) -> bool:
-        """Return True if a new write needs a turn, too. A worker's own queue fills while a dead primary is silent."""
+        """Return True if a new write must queue behind writes that found no primary."""
         return self._limit is None and not self._is_call and turns.has_queued_retries()
 
     def parked(self) -> AbstractContextManager[None]:

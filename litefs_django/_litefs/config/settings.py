@@ -277,7 +277,7 @@ class LiteFSSettings:
 
     @property
     def is_forwarding_timeout_exact(self) -> bool:
-        """True if the project wants quicker errors than by default, so a slow primary gets no more time."""
+        """True if the timeout is below the default, and is therefore never extended."""
         return self.forwarding_timeout < DEFAULT_FORWARDING_TIMEOUT
 
     @property

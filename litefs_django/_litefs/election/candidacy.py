@@ -191,7 +191,8 @@ class Candidacy:
     def awaits_complete_node(self) -> bool:
         """Return True while this node lacks what the last primary had when it stopped, and a running node may have it.
 
-        Those transactions were not acknowledged. But the backup may have them, or a program that does not wait.
+        The missing transactions were not acknowledged. But the backup may have them, or a program that does not wait
+        for the standby may have written them.
         """
         record = self._member.in_sync
         if record.final is None or self._seconds_free() >= RESTART_WAIT:

@@ -63,7 +63,7 @@ class _Write(NamedTuple):
 
     @property
     def indexes(self) -> range:
-        """Its sectors: at least one."""
+        """The indexes of the write's sectors; at least one."""
         return range(self.first, self.first + max(1, math.ceil(self.size / _CAPACITY)))
 
     def as_sectors(self, records: bytes) -> bytes:
