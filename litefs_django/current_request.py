@@ -81,6 +81,8 @@ class RequestState:
         self.may_repeat = True
         # True for the call of a function with @runs_on_primary, which has no view.
         self.is_call = False
+        # True while the view of a request with an id runs.
+        self.is_in_view = False
         # Identifies the receiver of request_started that runs now, or is "".
         self.receiver_key = ""
         # The aliases where ATOMIC_REQUESTS has begun a transaction, and those whose transaction should only read.
@@ -145,8 +147,16 @@ class RequestState:
 
     def marker(self, *, has_saved_rows: bool) -> Marker:
         """Return the marker for a commit. `has_saved_rows` means that it certainly has the site's own rows."""
-        has_reached_view = self.is_call or (self.request is not None and self.request.resolver_match is not None)
-        return Marker(self.id + self.receiver_key, self.is_repeated, has_saved_rows and has_reached_view)
+        is_saved = has_saved_rows and (self.is_call or self.is_in_view)
+        return Marker(self.id + self.receiver_key, self.is_repeated, is_saved)
+
+    @contextmanager
+    def in_view(self) -> Iterator[None]:
+        self.is_in_view = True
+        try:
+            yield
+        finally:
+            self.is_in_view = False
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)

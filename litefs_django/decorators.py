@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, wraps
-from inspect import iscoroutine
 from typing import Any, ParamSpec, TypeVar
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from asgiref.sync import iscoroutinefunction
 from django.db import OperationalError
 from django.utils.asyncio import async_unsafe
 from django.utils.decorators import method_decorator
@@ -19,6 +18,7 @@ from django.utils.decorators import method_decorator
 from litefs_django import conf, current_request, node
 from litefs_django.current_request import StopReason
 from litefs_django.forwarding import function_calls, read_or_write
+from litefs_django.forwarding.view_wrapping import with_context
 
 View = TypeVar("View", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -101,28 +101,13 @@ def _can_forward() -> bool:
 
 def _marked(view: View, mark: str) -> View:
     # Mark a wrapper: the function itself may also be used without the mark.
-    marked: Any = view if isinstance(view, type) else _with_context(view, nullcontext)
+    marked: Any = view if isinstance(view, type) else with_context(view, nullcontext)
     read_or_write.mark_view(marked, mark)
     return marked  # type: ignore[no-any-return]
 
 
 def _in_context(view: View, context: Callable[[], AbstractContextManager[None]]) -> View:
-    decorate: Any = partial(_with_context, context=context)
+    decorate: Any = partial(with_context, context=context)
     if isinstance(view, type):
         decorate = method_decorator(decorate, name="dispatch")
     return decorate(view)  # type: ignore[no-any-return]
-
-
-def _with_context(view: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:
-    async def acall(response: Any) -> Any:
-        with context():
-            return await response
-
-    def call(*args: Any, **kwargs: Any) -> Any:
-        with context():
-            response = view(*args, **kwargs)
-        # The dispatch() of async class-based views is a plain function that returns a coroutine.
-        return acall(response) if iscoroutine(response) else response
-
-    wrapper = wraps(view)(call)
-    return markcoroutinefunction(wrapper) if iscoroutinefunction(view) else wrapper

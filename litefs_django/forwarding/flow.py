@@ -304,9 +304,10 @@ class _Flow:
             defers_side_effects = not is_primary
         # A forwarded GET may only read here, because a duplicate request has already made its write.
         is_forwarded_for_write = self.was_forwarded and not self.original.is_long_read
+        is_repeated = self.may_have_run_before and self.original.delivery is not None
         return Attempt(
             is_write=self.is_write,
-            may_answer_saved=self.is_write or is_forwarded_for_write,
+            may_answer_saved=self.is_write or is_forwarded_for_write or is_repeated,
             may_have_run=may_have_run,
             defers_side_effects=defers_side_effects,
             expects_stop=self._needs_primary_for_session,
@@ -342,7 +343,7 @@ class _Flow:
 
     def _check_can_restart(self, state: RequestState) -> None:
         """Raise Abort if running the request again, here or on the primary, could write the same data twice."""
-        if not state.may_repeat and not state.written:
+        if not state.may_repeat and (state.is_repeated or not state.written):
             raise Abort(error_pages.UNKNOWN)
         if state.has_written:
             raise Abort(error_pages.PARTLY_SAVED)

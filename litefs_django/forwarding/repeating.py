@@ -6,14 +6,15 @@ Each forwarded request has an id, which the primary stores in the same transacti
 1. If that node finds the id, the request is saved. The visitor gets the page "Saved".
 2. Otherwise, it runs the view. If the first run commits after all, one of the two fails on the other's id.
 
-A view runs for at most one such repeat, and for none if it may have killed its worker. Any further delivery is only a
-*question*: it takes step 1, and otherwise ends with "may or may not have been saved".
+A view runs for at most one such repeat, and for none if it may have killed or hung its worker. Any further delivery is
+only a *question*: it takes step 1, and otherwise ends with "may or may not have been saved".
 """
 
 from __future__ import annotations
 
 import time
 from functools import partial
+from http.client import HTTPException
 from typing import Any
 
 from django.db import OperationalError, connections
@@ -22,6 +23,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.peers.applications import health_check, https_identity
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.writing import request_ids
@@ -30,10 +32,11 @@ from litefs_django.forwarding.blocking_steps import RunInThread, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.signing import Delivery, DeliveryKind
+from litefs_django.forwarding.slow_responses import PROXY_ERRORS
 
 # Seconds for the other processes of a killed node to end.
 _DYING_TIME = 0.05
-# Seconds for its LiteFS to answer.
+# Seconds for its LiteFS or its server to answer.
 _ANSWER_TIMEOUT = 1.0
 # Seconds before a node of format 7 is offered an id again. It may have been upgraded.
 _OLD_FORMAT_TIME = 10.0
@@ -89,14 +92,26 @@ class Repeats:
         if delivery is None or delivery.kind is not DeliveryKind.FIRST:
             return
         self._silent_node = primary.name
+        # If only the server has ended or hangs, this request may be the cause. Its supervisor then hands the role over,
+        # and the request would go on to kill the next server.
         if has_timed_out or node.has_successor(primary.name):
-            return
-        # If the server has ended alone, this request may have killed it. Its supervisor then hands the role over, and
-        # the request would go on to kill the next server.
-        yield Sleep(_DYING_TIME)
-        has_outlived_server = yield RunInThread(partial(self._is_litefs_running, primary.name))
-        if has_outlived_server:
+            is_suspect = yield RunInThread(partial(self._is_only_server_silent, primary))
+        else:
+            # The connection has broken. The server may answer again, with a new worker.
+            yield Sleep(_DYING_TIME)
+            is_suspect = yield RunInThread(partial(self._is_litefs_running, primary.name))
+        if is_suspect:
             self._may_run = False
+
+    def _is_only_server_silent(self, primary: Node) -> bool:
+        assert primary.url is not None
+        if not self._is_litefs_running(primary.name):
+            return False
+        try:
+            with health_check(primary.url, "liveness", _ANSWER_TIMEOUT, https_identity(self._settings)) as response:
+                return response.status in PROXY_ERRORS
+        except (OSError, HTTPException):
+            return True
 
     def _is_litefs_running(self, name: str) -> bool:
         peers = peers_from_settings(self._settings)

@@ -17,9 +17,9 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django import current_request
-from litefs_django.current_request import RequestState, StopReason
+from litefs_django.current_request import Marker, RequestState, StopReason
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
 from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest
 from litefs_django.forwarding import cache_changes, error_pages, function_calls, log, receivers
 from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
@@ -115,7 +115,7 @@ def _get_response(
             yield RunSync(partial(receivers.run_postponed, request, state))
         if state.is_stopped():
             return HttpResponse()
-        response: HttpResponseBase = yield step
+        response = yield from _run_as_unfinished(step, state)
         if log.needs_logging(response) and state.stopped_by is None and state.unknown_commit_error is None:
             yield RunSync(partial(_log_response, request, response, state))
     except BaseException as error:
@@ -128,6 +128,24 @@ def _get_response(
     if state.stopped_by is not None:
         # `other_middleware` or the project caught ForwardRequest, so this response is never sent.
         close_resources(response)
+    return response
+
+
+def _run_as_unfinished(step: RunSync | RunView, state: RequestState) -> Steps[HttpResponseBase]:
+    """Run the view. Until its response is complete, the commits of its threads and of its stream store its id."""
+    marker = Marker(state.id, state.is_repeated, is_saved=False)
+    finish = partial(request_ids.unfinished.discard, marker)
+    try:
+        if state.id:
+            request_ids.unfinished.add(marker)
+        response: HttpResponseBase = yield step
+    except BaseException:
+        finish()
+        raise
+    if response.streaming:
+        response._resource_closers.append(finish)  # type: ignore[attr-defined]
+    else:
+        finish()
     return response
 
 

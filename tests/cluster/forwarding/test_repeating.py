@@ -69,6 +69,10 @@ def runs(cluster: Cluster, name: str) -> int:
 
 # By name: the target, the steps, and then the status, the runs of the view, and its rows in both databases.
 CASES: dict[str, tuple[str, str, int, int, int]] = {
+    # The commits of the first three count for all requests that have begun before.
+    "thread": ("POST /steps/?", "thread,wait", 504, 1, 1),
+    "thread-call": ("POST /steps/?", "call_in_thread,wait", 504, 1, 1),
+    "stream": ("POST /stream/?", "write,wait", 504, 1, 1),
     "unsaved": ("POST /steps/?", "wait,write", 200, 2, 1),
     "saved": ("POST /steps/?", "write,wait", 502, 1, 1),
     "block": ("POST /steps/?", "atomic,wait", 502, 1, 1),
@@ -90,7 +94,7 @@ CASES: dict[str, tuple[str, str, int, int, int]] = {
 )
 def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, server: str, failure: str) -> None:
     """One replica sends its requests to the next primary. The other one becomes that primary."""
-    options = [] if server == "uvicorn" else ["--threads=32"]
+    options = [] if server == "uvicorn" else ["--threads=40"]
     django = {**VIEWS, "SECOND_DATABASE": True}
     cluster = start_cluster(
         server=server, server_options=options, django=django, FORWARDING_TIMEOUT=90, MAX_WAITING_REQUESTS=30
@@ -98,8 +102,11 @@ def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, serve
     cluster.wait_voting()
     old, survivors = cluster.primary, cluster.replicas
     replies = {}
-    for node in survivors:
-        for case, (target, steps, *_) in CASES.items():
+    for case, (target, steps, *_) in CASES.items():
+        if case == "stream" and server in ("asgi", "uvicorn"):
+            # The headers leave before the stream begins, so the sender has its answer.
+            continue
+        for node in survivors:
             name = f"{node.name}-{case}"
             replies[name, case] = requests.send(node, name, steps, target)
             old.wait_for_line(f"holds {name}")
@@ -143,13 +150,17 @@ def test_functions(start_cluster: MakeCluster, requests: Requests) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", ["uvicorn", exhaustive("gunicorn")])
-def test_a_request_kills_only_one_worker(start_cluster: MakeCluster, requests: Requests, server: str) -> None:
+@pytest.mark.parametrize(
+    ("server", "step"), [("uvicorn", "crash"), ("uvicorn", "freeze"), exhaustive("gunicorn", "crash")]
+)
+def test_a_request_kills_only_one_worker(
+    start_cluster: MakeCluster, requests: Requests, server: str, step: str
+) -> None:
     """uvicorn is a single process, so its node stops, and hands the role over. gunicorn starts a new worker."""
     cluster = start_cluster(server=server, django=VIEWS, FORWARDING_TIMEOUT=90)
     cluster.wait_voting()
     replica = cluster.replica
-    assert requests.send(replica, "killer", "crash").result().status == 504
+    assert requests.send(replica, "killer", step).result().status == 504
     assert runs(cluster, "killer") == 1
     assert requests.send(replica, "next", "write").result().status == 200
 

@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connections, transaction
 from django.test import RequestFactory
-from django.urls import ResolverMatch
 
 from litefs_django import CommitOutcomeUnknown, current_request
-from litefs_django.current_request import RequestState
+from litefs_django.current_request import Marker, RequestState
 from litefs_django.db.backends.sqlite3.writing import group_queue, request_ids
 from litefs_django.management import copying
 from tests.support.cluster import Cluster
@@ -39,9 +38,8 @@ def database(pair: Cluster, django_connection: DjangoConnections) -> Iterator[An
 
 @contextmanager
 def forwarded(request_id: str, *, is_repeated: bool = False, is_in_view: bool = True) -> Iterator[RequestState]:
-    request = RequestFactory().post("/")
-    request.resolver_match = ResolverMatch(print, (), {}) if is_in_view else None
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with current_request.track_request(RequestFactory().post("/"), skips_optional_writes=False) as state:
+        state.is_in_view = is_in_view
         state.id = request_id
         state.is_repeated = is_repeated
         yield state
@@ -142,6 +140,13 @@ def saves_session(database: Any) -> None:
     database.cursor().execute("""INSERT INTO "django_session" VALUES ('key', 'data', 0)""")
 
 
+def changes_only_session(database: Any) -> None:
+    with transaction.atomic(ALIAS):
+        unchanged(database)
+        saves_session(database)
+        unchanged(database)
+
+
 def creates_table(database: Any) -> None:
     database.cursor().execute("CREATE TABLE other (x)")
 
@@ -155,6 +160,7 @@ def creates_table(database: Any) -> None:
         (partly_rolled_back, [False]),
         (keeps_rows_before_error, [False]),
         (saves_session, [False]),
+        (changes_only_session, [False]),
         (creates_table, [False]),
     ],
 )
@@ -173,6 +179,19 @@ def test_the_write_of_a_middleware_does_not_save_the_request(database: Any) -> N
     with forwarded(request_id, is_in_view=False):
         single(database)
     assert saved(database, request_id) == [False]
+
+
+@pytest.mark.parametrize("write", [single, in_block, in_group])
+def test_a_write_outside_of_requests_counts_for_the_unfinished_ones(
+    database: Any, monkeypatch: pytest.MonkeyPatch, write: Any
+) -> None:
+    ids = [request_ids.new_id(), request_ids.new_id(), id_from(request_ids.LIFETIME + 60)]
+    monkeypatch.setattr(request_ids, "unfinished", {Marker(each, is_repeated=False, is_saved=False) for each in ids})
+    with forwarded(request_ids.new_id()):
+        write(database)
+    assert [saved(database, each) for each in ids] == [[], [], []]
+    write(database)
+    assert [saved(database, each) for each in ids] == [[False], [False], []]
 
 
 def test_ids_expire(database: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs
@@ -12,7 +14,7 @@ from urllib.parse import parse_qs
 from django.core.cache import caches
 from django.core.signals import request_started
 from django.db import connection, transaction
-from django.http import HttpRequest, JsonResponse
+from django.http import HttpRequest, JsonResponse, StreamingHttpResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
@@ -55,33 +57,51 @@ def _wait_in_commit(name: str, gate: str) -> None:
     confirmation.confirm = confirm
 
 
+def _in_thread(function: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(function, *args, **kwargs).result()
+
+
+def _create_in_block(name: str) -> None:
+    with transaction.atomic():
+        Tag.objects.create(name=name)
+
+
+@runs_on_primary
+def create(name: str) -> None:
+    Tag.objects.create(name=name)
+
+
 def run_steps(name: str, steps: str, gate: str) -> str:
+    actions: dict[str, Callable[[], object]] = {
+        "wait": lambda: _wait(name, gate),
+        "wait_in_commit": lambda: _wait_in_commit(name, gate),
+        "write": lambda: Tag.objects.create(name=name),
+        "second": lambda: Tag.objects.using("second").create(name=name),
+        "atomic": lambda: _create_in_block(name),
+        "thread": lambda: _in_thread(Tag.objects.create, name=name),
+        "call_in_thread": lambda: _in_thread(create, name),
+        "nothing": lambda: Tag.objects.filter(pk=0).update(name=name),
+        "cache": lambda: caches["table"].set(name, 1),
+        "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
+        "freeze": lambda: os.kill(os.getpid(), signal.SIGSTOP),
+    }
     _say(f"begins {name}")
     for step in steps.split(","):
-        match step:
-            case "wait":
-                _wait(name, gate)
-            case "wait_in_commit":
-                _wait_in_commit(name, gate)
-            case "write":
-                Tag.objects.create(name=name)
-            case "second":
-                Tag.objects.using("second").create(name=name)
-            case "atomic":
-                with transaction.atomic():
-                    Tag.objects.create(name=name)
-            case "nothing":
-                Tag.objects.filter(pk=0).update(name=name)
-            case "cache":
-                caches["table"].set(name, 1)
-            case "crash":
-                os.kill(os.getpid(), signal.SIGKILL)
+        actions[step]()
     return node()
 
 
 def _run_view(request: HttpRequest) -> JsonResponse:
     run_steps(request.GET["name"], request.GET["steps"], request.GET["gate"])
     return respond()
+
+
+def _stream(request: HttpRequest) -> StreamingHttpResponse:
+    def chunks() -> Iterator[bytes]:
+        yield _run_view(request).content
+
+    return StreamingHttpResponse(chunks())
 
 
 @runs_on_primary
@@ -106,6 +126,7 @@ request_started.connect(write_at_start)
 
 urlpatterns = [
     path("steps/", csrf_exempt(_run_view)),
+    path("stream/", csrf_exempt(_stream)),
     path("once/", csrf_exempt(never_repeat(_run_view))),
     *urls.urlpatterns,
 ]

@@ -48,6 +48,15 @@ def test_the_handler_wraps_each_layer_and_asks_for_the_view() -> None:
         assert handler.get_response(RequestFactory().get("/unknown")).status_code == 200
 
 
+@covers("BaseHandler.make_view_atomic")
+def test_the_handler_lets_the_view_be_wrapped() -> None:
+    handler = base.BaseHandler()
+    handler.load_middleware()
+    handler.resolve_request = Mock(return_value=ResolverMatch(view, (), {}))  # type: ignore[method-assign]
+    with patch.object(base.BaseHandler, "make_view_atomic", return_value=lambda request: HttpResponse(status=202)):
+        assert handler.get_response(RequestFactory().get("/")).status_code == 202
+
+
 @covers("response_for_exception")
 def test_the_function_that_reports_errors() -> None:
     failing = exception.convert_exception_to_response(Mock(side_effect=ValueError))

@@ -8,9 +8,13 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from django.http import HttpResponse
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.handlers.base import BaseHandler
+from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
+from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
 
 from litefs_django import conf, current_request, node
 from litefs_django._litefs import overload
@@ -21,12 +25,33 @@ from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.signing import HOP, OUTCOME, REFUSAL, SignedParts, Signer
 from litefs_django.forwarding.transport import ConnectionLost, NotSent, OutgoingRequest, PrimaryResponse
+from litefs_django.forwarding.view_wrapping import track_views
 from tests.support.machine import SECRET
 
 NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
 SIGNER = Signer((SECRET,))
 
-urlpatterns: list[Any] = []
+
+def record_marker(request: HttpRequest) -> HttpResponse:
+    state = current_request.get()
+    assert state is not None
+    request.META["saved"].append(state.marker(has_saved_rows=True).is_saved)
+    return HttpResponse()
+
+
+async def arecord_marker(request: HttpRequest) -> HttpResponse:
+    return await sync_to_async(record_marker)(request)
+
+
+class RecordingMiddleware(MiddlewareMixin):
+    def process_view(self, request: HttpRequest, *arguments: Any) -> None:
+        record_marker(request)
+
+    def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
+        return record_marker(request)
+
+
+urlpatterns = [path("sync/", record_marker), path("async/", arecord_marker)]
 
 Answer = Callable[[OutgoingRequest], PrimaryResponse]
 
@@ -162,8 +187,9 @@ def test_deliveries(script: list[tuple[str, Answer]], kinds: str) -> None:
     assert (response.status_code, sent) == (200, kinds.split())
 
 
-def test_a_request_that_may_have_killed_its_server_does_not_run_again() -> None:
-    _, sent = post([("web2", breaks), ("web2", is_down), ("web3", answers)], litefs_survives=True)
+@pytest.mark.parametrize("failure", [breaks, hangs])
+def test_a_request_that_may_have_killed_its_server_does_not_run_again(failure: Answer) -> None:
+    _, sent = post([("web2", failure), ("web2", is_down), ("web3", answers)], litefs_survives=True)
     assert sent == ["first", "question", "question"]
 
 
@@ -209,3 +235,18 @@ def test_never_repeat(monkeypatch: pytest.MonkeyPatch, is_primary: bool, is_repe
             with pytest.raises(ForwardRequest):
                 view(request)
     assert (state.may_repeat, state.has_written) == (not is_primary, runs)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("url", ["/sync/", "/async/"])
+def test_only_the_view_saves_a_request(settings: Any, url: str, is_async: bool) -> None:
+    settings.MIDDLEWARE = [f"{__name__}.RecordingMiddleware"]
+    track_views()
+    handler = BaseHandler()
+    handler.load_middleware(is_async=is_async)
+    get_response = async_to_sync(handler.get_response_async) if is_async else handler.get_response
+    request = RequestFactory().post(url, saved=[])
+    with current_request.track_request(request, skips_optional_writes=False) as state:
+        state.id = "1"
+        get_response(request)
+    assert request.META["saved"] == [False, True, False]

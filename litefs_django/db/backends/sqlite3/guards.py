@@ -55,7 +55,7 @@ from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import Change, RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.group_queue import GroupQueue
-from litefs_django.db.backends.sqlite3.writing.request_ids import MarkedCommits, needs_marker
+from litefs_django.db.backends.sqlite3.writing.request_ids import MarkedCommits
 from litefs_django.db.backends.sqlite3.writing.standby_wait import UnconfirmedReads
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 
@@ -210,7 +210,7 @@ class ConnectionGuards(sqlite3.Connection):
             # The statement may also read the counters, so first set the values that a group or the pool has left.
             if self.counters.pending:
                 run_locked(self.reads.statement_lock, self.counters.apply)
-            if request is not None and self.is_writable and needs_marker(request):
+            if self.is_writable and self.setup.is_complete:
                 statement = self.marked_commits.wrap(kind, sql, statement, request)
             return self.transaction.run(kind, statement, [request])
         except sqlite3.OperationalError as error:

@@ -93,12 +93,12 @@ class GroupConnection:
     def roll_back(self) -> None:
         self._connection.rollback()
 
-    def run(self, sql: str, parameters: Any, marker: Marker | None) -> Result | None:
+    def run(self, sql: str, parameters: Any, markers: list[Marker]) -> Result | None:
         """Run a statement, or undo it and return None. An exception means that the whole transaction is lost."""
         run = self._transaction.run
         run(StatementKind.SAVEPOINT, lambda: self._execute("SAVEPOINT statement"))
         try:
-            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters, marker))
+            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters, markers))
             if self._probe() == self._usual_comparisons:
                 return result
         except _STATEMENT_ERRORS:
@@ -137,7 +137,7 @@ class GroupConnection:
                 return None
             raise
 
-    def _fetch_result(self, sql: str, parameters: Any, marker: Marker | None) -> Result:
+    def _fetch_result(self, sql: str, parameters: Any, markers: list[Marker]) -> Result:
         before = self._connection.total_changes
         self._deadline = time.monotonic() + _SLOW
         try:
@@ -147,8 +147,9 @@ class GroupConnection:
             self._deadline = math.inf
         rowid = None if cursor.lastrowid == _NO_ROWID else cursor.lastrowid
         changes = self._connection.total_changes - before
-        if marker is not None and changes:
-            request_ids.store(self._connection, self._counters, marker)
+        if changes:
+            for marker in markers:
+                request_ids.store(self._connection, self._counters, marker)
         return Result(rows, cursor.description, cursor.rowcount, rowid, changes)
 
     def _authorize(self, action: int, table: str | None, column: str | None, schema: str | None, _: object) -> int:

@@ -17,11 +17,10 @@ from typing import Any
 from litefs_django import current_request, metrics
 from litefs_django._litefs.system.file_lock import GIVE_UP_INTERVAL
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup, start_thread
-from litefs_django.current_request import Marker
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
-from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write, needs_marker
+from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write, markers_for
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
 
@@ -62,13 +61,11 @@ def _is_plain(kind: type) -> bool:
 class Statement:
     """A write outside of a transaction. If it is done without an `outcome`, nothing of it is saved."""
 
-    def __init__(self, sql: str, parameters: Any) -> None:
+    def __init__(self, sql: str, parameters: Any, alias: str) -> None:
         self.sql = sql
         self.parameters = parameters
         self.request = current_request.get()
-        self.marker: Marker | None = None
-        if self.request is not None and needs_marker(self.request):
-            self.marker = self.request.marker(has_saved_rows=not is_side_write(sql))
+        self.markers = markers_for(self.request, alias, has_saved_rows=not is_side_write(sql))
         self.began = time.monotonic()
         self.result: Result | None = None
         self.outcome: Commit | CommitOutcomeUnknown | None = None
@@ -233,7 +230,7 @@ class GroupQueue:
                 # BEGIN has already recorded the wait of the first statement.
                 if len(taken) > 1:
                     metrics.observe_duration(metrics.writer_lock_wait, statement.began, self._alias)
-                statement.result = connection.run(statement.sql, statement.parameters, statement.marker)
+                statement.result = connection.run(statement.sql, statement.parameters, statement.markers)
             is_usable = self._commit(connection, [each for each in taken if each.result is not None])
         finally:
             if is_usable and time.monotonic() < connection.opened_at + _LIFETIME:

@@ -5,6 +5,7 @@ After a failure, the next primary can then tell if the request is saved, and two
 
 from __future__ import annotations
 
+import os
 import secrets
 import sqlite3
 import time
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.current_request import Marker, RequestState
 from litefs_django.db.backends.sqlite3.connection_state import Counters
@@ -42,6 +44,10 @@ _INSERT = f"""
 # The limit keeps the first write after a quiet night short.
 _DELETE = f"DELETE FROM {_TABLE} WHERE key IN (SELECT key FROM {_TABLE} WHERE key < ? LIMIT 200)"
 
+# A marker for each forwarded request that this process has not finished. The commits of other threads store them.
+unfinished: set[Marker] = set()
+os.register_at_fork(after_in_child=unfinished.clear)
+
 
 def new_id() -> str:
     """Return an id that begins with the time, so that new rows share a page, and old ones are easy to find."""
@@ -61,11 +67,18 @@ def is_expired(request_id: str) -> bool:
     return time.time() > _time_of(request_id) + LIFETIME
 
 
-def needs_marker(request: RequestState) -> bool:
-    if not request.id:
-        return False
+def markers_for(request: RequestState | None, alias: str, *, has_saved_rows: bool = False) -> list[Marker]:
+    """Return the markers for a commit of this request; it is None in other threads, and in a streaming response."""
+    if alias == DIRECTORIES_DATABASE.alias:
+        # Its changes have ids of their own (directories/calls.py).
+        return []
+    if request is None or (request.is_call and not request.id):
+        # Any unfinished request may have caused this commit, so none of them may run again.
+        return [marker for marker in unfinished.copy() if not is_expired(marker.key)]
     # A long view may go on. Its first commit has shown that no other run has saved anything, and none can begin now.
-    return not (request.written and is_expired(request.id))
+    if not request.id or (request.written and is_expired(request.id)):
+        return []
+    return [request.marker(has_saved_rows=has_saved_rows)]
 
 
 def is_side_write(sql: str) -> bool:
@@ -110,7 +123,7 @@ def store(connection: sqlite3.Connection, counters: Counters, marker: Marker) ->
 
 
 class MarkedCommits:
-    """Adds the current request's marker to each commit of a connection that changes something."""
+    """Adds the markers to each commit of a connection that changes something."""
 
     def __init__(self, transaction: Transaction, counters: Counters, statement_lock: Any, alias: str) -> None:
         # True while a single statement runs in a transaction that the site has not begun.
@@ -124,21 +137,29 @@ class MarkedCommits:
         self._changes_before = 0
         self._has_uncounted_write = False  # total_changes() counts neither DDL nor blobs
         self._has_main_write = False
+        # total_changes() before the last statement. None if that was no main write.
+        self._changes_before_main_write: int | None = None
 
-    def wrap(self, kind: StatementKind, sql: str, statement: Callable[[], T], request: RequestState) -> Callable[[], T]:
+    def wrap(
+        self, kind: StatementKind, sql: str, statement: Callable[[], T], request: RequestState | None
+    ) -> Callable[[], T]:
         """Return the function to run in place of `statement`. `sql` is "" for a backup or a blob."""
+        if not markers_for(request, self._alias):
+            return statement
         if not self._connection.in_transaction:
             self._changes_before = self._counters.total_changes()
             self._has_uncounted_write = False
             self._has_main_write = False
+            self._changes_before_main_write = None
         if self._transaction.may_commit(kind) and self._transaction.has_written:
             return partial(run_locked, self._statement_lock, self._commit, statement, request)
         if kind not in (StatementKind.DML, StatementKind.WRITE):
             return statement
         # After a COMMIT that has failed, this statement sets the counters anew.
         self._counters.pending = None
+        self._count_last_statement()
         if not is_side_write(sql):
-            self._has_main_write = True
+            self._changes_before_main_write = self._counters.total_changes()
         if kind is StatementKind.WRITE:
             self._has_uncounted_write = True
         if not self._transaction.commits_itself(kind):
@@ -149,7 +170,13 @@ class MarkedCommits:
         run = partial(self._run_in_own_transaction, statement, request)
         return partial(run_locked, self._statement_lock, run_with_cleanup, self._end_own_transaction, run)
 
-    def _run_in_own_transaction(self, statement: Callable[[], T], request: RequestState) -> T:
+    def _count_last_statement(self) -> None:
+        """Call this before the next write: SQLite counts the changes of a RETURNING only after its last row."""
+        if self._changes_before_main_write not in (None, self._counters.total_changes()):
+            self._has_main_write = True
+        self._changes_before_main_write = None
+
+    def _run_in_own_transaction(self, statement: Callable[[], T], request: RequestState | None) -> T:
         self.has_own_transaction = True
         sqlite3.Cursor(self._connection).execute("BEGIN")
         try:
@@ -159,7 +186,7 @@ class MarkedCommits:
             if self._connection.in_transaction:
                 self._commit_own_transaction(request)
 
-    def _commit_own_transaction(self, request: RequestState) -> None:
+    def _commit_own_transaction(self, request: RequestState | None) -> None:
         rowid, changes = self._counters.read()
         self._transaction.spill_guard.prepare_commit()
         self._store(request)
@@ -178,21 +205,22 @@ class MarkedCommits:
             sqlite3.Connection.rollback(self._connection)
         self.has_own_transaction = False
 
-    def _commit(self, commit: Callable[[], T], request: RequestState) -> T:
+    def _commit(self, commit: Callable[[], T], request: RequestState | None) -> T:
         if self._counters.pending is None:
             self._counters.pending = self._counters.read()
         self._store(request)
         return commit()
 
-    def _store(self, request: RequestState) -> None:
-        """Add the marker if the transaction has changed anything. Raise CommitOutcomeUnknown."""
+    def _store(self, request: RequestState | None) -> None:
+        """Add the markers if the transaction has changed anything. Raise CommitOutcomeUnknown."""
         has_changed_rows = self._counters.total_changes() != self._changes_before
         if not self._transaction.locks.has_commit_lock or not (has_changed_rows or self._has_uncounted_write):
             return
         # total_changes() also counts rows that were rolled back.
         has_saved_rows = has_changed_rows and not self._transaction.spill_guard.has_rolled_back
-        marker = request.marker(has_saved_rows=has_saved_rows and self._has_main_write)
+        self._count_last_statement()
         try:
-            store(self._connection, self._counters, marker)
+            for marker in markers_for(request, self._alias, has_saved_rows=has_saved_rows and self._has_main_write):
+                store(self._connection, self._counters, marker)
         except sqlite3.IntegrityError as error:
             raise as_unknown_outcome(self._alias, "another run of this request may have saved it") from error
