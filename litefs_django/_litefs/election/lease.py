@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from litefs_django._litefs.databases.positions import Positions, format_positions
@@ -349,9 +349,7 @@ class LeaseService:
         except (OSError, TimeoutError) as error:
             logger.warning("Cannot read the last positions: %s", error)
             return NO_RECORD
-        record = self._member.in_sync
-        version = max(each.version for each in (record, *self.possible_records()))
-        record = replace(record, version=version)
+        record = self._member.in_sync.after_proposals(self.possible_records())
         stopped = record.stopped(self._member.name, format_positions(last), self._read_confirmed())
         # A proposed record may become valid first. The last commits must still wait for the standbys in this one.
         self._proposed_records.append((grant, stopped))

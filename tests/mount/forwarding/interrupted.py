@@ -69,7 +69,7 @@ def generation(node_file: NodeFile) -> int | None:
     return 1 if supervisor.strikes() else _generation(node_file)
 
 
-def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], Any]) -> Any:
+def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], Any], sql: str = "") -> Any:
     def fails() -> Any:
         if statement.strikes():
             message, code = SQLITE_ERRORS[statement.what]
@@ -78,7 +78,7 @@ def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], A
             raise error
         return execute()
 
-    return _run(guarded, kind, fails)
+    return _run(guarded, kind, fails, sql)
 
 
 # Views that each create one tag.

@@ -109,6 +109,16 @@ class InSync:
         recoveries = self.version - self.version % VERSIONS_OF_OTHERS
         return replace(self, version=max(self.version, recoveries + term * _VERSIONS_OF_TERM)) if self.nodes else self
 
+    def after_proposals(self, proposed: Sequence[InSync]) -> InSync:
+        """Return the base for a record that is proposed while these may still become valid.
+
+        It must outrank them, and must not take back their `settled` positions.
+        """
+        records = [self, *proposed]
+        with_same_nodes = [each for each in records if (each.nodes, each.receivers) == (self.nodes, self.receivers)]
+        newest = max(with_same_nodes, key=lambda each: each.version)
+        return replace(newest, version=max(each.version for each in records))
+
     def stopped(self, node: str, final: dict[str, str], confirmed: Positions | None = None) -> InSync:
         """Return the record after this primary has stopped at these positions.
 

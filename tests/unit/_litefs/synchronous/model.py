@@ -381,12 +381,13 @@ def _lose_lease(cluster: Cluster, primary: Primary, mistake: str) -> Iterator[Cl
 
 
 def _stopped_record(cluster: Cluster, primary: Primary, mistake: str) -> Record:
-    valid = primary.records[0]._replace(version=primary.records[-1].version)
+    valid, *proposed = primary.records
     reports = {name: received for name, _, received in primary.reports}
     common = min((reports.get(name, ()) for name in valid.nodes if name != primary.name), key=len, default=())
     confirmed = None if mistake == "stops without its standbys" else parsed(common)
     final = positions(cluster.node(primary.name).applied)
-    return valid.changed_to(valid.in_sync().stopped(primary.name, final, confirmed))
+    base = valid.in_sync().after_proposals([each.in_sync() for each in proposed])
+    return valid.changed_to(base.stopped(primary.name, final, confirmed))
 
 
 def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: str) -> Iterator[Cluster]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.variants import slow
+from tests.support.variants import exhaustive, slow
 from tests.unit._litefs.raft.in_sync_model import History, explore
 from tests.unit._litefs.synchronous.model import (
     MISTAKES,
@@ -25,7 +25,15 @@ LIMITS = Limits(witnesses=1, transactions=1, failures=1, changes=1)
 THREE = Limits(transactions=3, grants=4, failures=3, changes=6)
 
 
-@pytest.mark.parametrize("limits", [LIMITS, slow(LIMITS._replace(is_new=True)), slow(LIMITS._replace(images=1))])
+@pytest.mark.parametrize(
+    "limits",
+    [
+        LIMITS,
+        slow(LIMITS._replace(is_new=True)),
+        slow(LIMITS._replace(images=1, failures=0)),
+        exhaustive(LIMITS._replace(images=1)),
+    ],
+)
 def test_no_order_of_events_loses_an_acknowledged_transaction(limits: Limits) -> None:
     count, way = search(limits)
     assert not way
