@@ -283,7 +283,7 @@ def forbid_repeat() -> None:
     raise_if_forwarding()
     state.may_repeat = False
     if state.is_repeated or state.may_have_run:
-        error = OperationalError("The view has @never_repeat, and a former primary may have run it.")
+        error = OperationalError("A former primary may have run this function with @never_repeat.")
         raise state.stop(error, StopReason.NODE)
     if conf.is_enabled():
         # A planned change of the primary then waits for the request.

@@ -396,7 +396,9 @@ class _Flow:
 
     def _log_stop(self, state: RequestState) -> None:
         has_tried_to_write = state.reason is StopReason.STALE_SNAPSHOT or isinstance(state.stopped_by, NotPrimaryError)
-        if has_tried_to_write:
+        if not state.may_repeat and (state.is_repeated or state.may_have_run):
+            logger.warning("%s does not run again, because of @never_repeat.", describe(self.request))
+        elif has_tried_to_write:
             _log_unexpected_write(self.request)
         elif not self.has_logged_error and state.reason is not StopReason.OPTIONAL:
             # While LiteFS is down, each attempt fails in the same way.

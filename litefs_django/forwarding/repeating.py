@@ -128,6 +128,7 @@ def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestSta
     if not all(database.connection.is_writable for database in databases):
         raise state.stop(OperationalError("Only the primary can check whether the request is saved."), StopReason.NODE)
     if any(marker.is_saved for marker in markers):
+        logger.warning("%s was saved by a primary that did not respond.", describe(request))
         response = error_pages.SAVED.response(request)
         log.log_response_or_print(request, response)
         return response

@@ -125,6 +125,7 @@ def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, serve
     assert found == {name: CASES[case][2:] for name, case in replies}
     assert rows["receiver-start"] == len(survivors)
     assert sum(len(node.found("POST /steps/ is sent again")) for node in survivors) == 3 * len(survivors)
+    assert len(new.found("POST /once/ does not run again")) == len(new.found("POST /once/ was saved by")) == 2
     for node in survivors:
         saved = replies[f"{node.name}-saved", "saved"].result()
         assert "<h1>Saved</h1>" in saved.text

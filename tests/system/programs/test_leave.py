@@ -227,7 +227,7 @@ def stop_writes(cluster: Cluster) -> Node:
 def move_to_sqlite(node: Node, project: Project) -> None:
     for line in code_after(PAGE, "the uploads on web1:").replace("/var/lib/mysite", str(project.data)).splitlines():
         node.succeed(*shlex.split(line.removeprefix("mysite-manage ")))
-    project.run(code_after(PAGE, "remove them from the database:"))
+    project.run(code_after(PAGE, "litefs_django from each database:"))
     project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
     project.append("site_urls.py", code_after(PAGE, "`urls.py` instead:"))
     project.append("signed_storage.py", code_after(PAGE, "as `signed_storage.py`:"))
