@@ -22,7 +22,7 @@ def test_full_disk_of_the_raft_file(make_cluster: MakeCluster) -> None:
     """The node takes part in new terms, also after a restart of its lease process."""
     cluster = make_cluster(server="gunicorn")
     *others, full = cluster.nodes
-    with small_disk(raft_file(full).parent), cluster:
+    with small_disk(raft_file(full).parent, 16), cluster:
         fill_disk(raft_file(full).parent)
         with Traffic(cluster.nodes) as traffic, traffic.disturbed():
             for node in cluster.nodes:

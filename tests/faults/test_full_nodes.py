@@ -26,7 +26,7 @@ ALMOST_FULL = 1 << 19
 
 @pytest.fixture
 def cluster(shared_cluster: MakeCluster) -> Cluster:
-    return shared_cluster(disks=small_disk)
+    return shared_cluster(disks=lambda path: small_disk(path, 16))  # the spool takes 8 MB
 
 
 @pytest.mark.exhaustive

@@ -52,7 +52,7 @@ def loop_disk(path: Path, megabytes: int = 32, inodes: int = 0) -> Iterator[None
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
-def disk_with_few_inodes(path: Path, megabytes: int = 16) -> AbstractContextManager[None]:
+def disk_with_few_inodes(path: Path, megabytes: int = 24) -> AbstractContextManager[None]:
     """Mount a disk on which `machine.exhaust_disk` uses all inodes."""
     return loop_disk(path, megabytes, inodes=512)
 

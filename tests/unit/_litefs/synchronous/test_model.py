@@ -41,10 +41,11 @@ def test_no_order_of_events_loses_an_acknowledged_transaction(limits: Limits) ->
 
 
 @pytest.mark.slow
-def test_random_orders_with_three_nodes() -> None:
-    count, way = walk(THREE._replace(images=1), "", walks=500, seed=1)
+@pytest.mark.parametrize("walks", [150, exhaustive(500)])
+def test_random_orders_with_three_nodes(walks: int) -> None:
+    count, way = walk(THREE._replace(images=1), "", walks=walks, seed=1)
     assert not way
-    assert count > 10_000
+    assert count > 20 * walks
 
 
 @pytest.mark.exhaustive
@@ -92,10 +93,11 @@ FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
 
 
 @pytest.mark.slow
-def test_random_orders_with_five_nodes() -> None:
-    count, way = walk(FIVE._replace(images=1), "", walks=500, seed=1)
+@pytest.mark.parametrize("walks", [150, exhaustive(500)])
+def test_random_orders_with_five_nodes(walks: int) -> None:
+    count, way = walk(FIVE._replace(images=1), "", walks=walks, seed=1)
     assert not way
-    assert count > 10_000
+    assert count > 20 * walks
 
 
 @pytest.mark.exhaustive
