@@ -24,7 +24,7 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from django.http import HttpRequest, HttpResponseNotFound
+from django.http import HttpRequest, HttpResponse, HttpResponseNotFound
 from django.http.response import HttpResponseBase
 from django.urls import ResolverMatch
 from django.utils.encoding import escape_uri_path
@@ -64,6 +64,8 @@ _logged_views: set[str] = set()
 # Seconds. If a received transaction waits longer for a replica's readers, only the primary fills shared caches.
 _USUAL_LAG = 0.1
 _STALE_LAG = 1.0  # after more, browsers and proxies must not cache its responses
+# Bytes. The sender receives such a response completely, so that its visitor never gets half of it in a failover.
+_MAX_HELD_RESPONSE = 1 << 20
 
 
 def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBase]:
@@ -108,7 +110,8 @@ def _respond(flow: _Flow) -> Steps[HttpResponseBase]:
     except MalformedRequest:
         response = yield from _respond_with_error(flow, error_pages.MALFORMED)
     if flow.sender_can_repeat:
-        response.setdefault(signing.OUTCOME, signing.FINAL)
+        is_small = isinstance(response, HttpResponse) and len(response.content) <= _MAX_HELD_RESPONSE
+        response.setdefault(signing.OUTCOME, signing.FINAL if is_small else signing.STREAMED)
     return response
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import select
 import socket
 import ssl
 import threading
@@ -13,8 +14,8 @@ from http.client import HTTPException, IncompleteRead, LineTooLong
 
 from litefs_django._litefs.replication.connection import wait_until_readable
 from litefs_django.forwarding.body import CHUNK_SIZE
-from litefs_django.forwarding.http_response import Response
-from litefs_django.forwarding.transport import MAX_LINE_LENGTH
+from litefs_django.forwarding.http_response import Response, wait_for_primary
+from litefs_django.forwarding.transport import MAX_LINE_LENGTH, ConnectionLost, OutgoingRequest
 
 _SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)[ \t]*(;.*)?")
 
@@ -51,6 +52,29 @@ class ResponseBody(Iterator[bytes]):
                 if part:
                     yield part
                 await asyncio.sleep(0)  # a quick primary and a quick visitor would block the loop
+
+    def receive_all(self, outgoing: OutgoingRequest) -> list[bytes]:
+        """Return the whole body, within the same limits as for the head. Raise ConnectionLost."""
+        parts = []
+        try:
+            with closing(self):
+                while not self._is_released:
+                    self._sock.setblocking(False)
+                    part = self._read()
+                    if part is None:
+                        wait_for_primary(self._sock, outgoing, self._wait_for_data)
+                    elif part:
+                        parts.append(part)
+        except (OSError, HTTPException) as error:
+            raise ConnectionLost(f"its response has broken off ({error!r})") from error
+        return parts
+
+    def _wait_for_data(self) -> None:
+        """Wait for the socket's timeout without a read: Python refuses to read from a file that has timed out."""
+        poll = select.poll()
+        poll.register(self._sock, select.POLLIN)
+        if not poll.poll(1000 * (self._sock.gettimeout() or 0)):
+            raise TimeoutError("timed out")
 
     def _read(self) -> bytes | None:
         """Receive once, and return the part of the body in it. Return None if a non-blocking socket has no data."""

@@ -217,7 +217,7 @@ class Forwarder:
         """Return the response; None if the request's outcome is still open."""
         # A response without an outcome comes from the server or a proxy, so it does not cover an earlier run.
         is_usable = not self.repeats.is_unanswered and response.status_code not in PROXY_ERRORS
-        is_final = is_usable if response.outcome is None else response.outcome == signing.FINAL
+        is_final = is_usable if response.outcome is None else response.outcome != signing.OPEN
         if is_final or self.original.delivery is None:
             metrics.observe_duration(metrics.forwarded_requests, began, "answered")
             return response

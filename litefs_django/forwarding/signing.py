@@ -28,10 +28,11 @@ from litefs_django.forwarding.headers import Headers
 HOP = "Litefs-Django-Hop"
 REFUSAL = "Litefs-Django-Refusal"
 SIDE_EFFECTS = "Litefs-Django-Side-Effects"  # of a refused request
-# In the response to a request with an id. OPEN means that the sender has to ask the next primary.
+# In the response to a request with an id.
 OUTCOME = "Litefs-Django-Outcome"
-FINAL = "final"
-OPEN = "open"
+FINAL = "final"  # the response counts once its whole body has arrived
+STREAMED = "streamed"  # it counts at once, because its body is large or a stream
+OPEN = "open"  # the sender has to ask the next primary
 
 # Seconds. How long a signature is valid, and how much the nodes' clocks may differ.
 WINDOW = 10.0
