@@ -43,6 +43,10 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if time.time() > recorded_until:
         _warn_expired()
         raise Abort(error_pages.NOT_AVAILABLE)
+    connection = original.request.META.get("gunicorn.socket")  # other servers do not pass it on
+    if connection is not None and connection.family != socket.AF_UNIX:
+        # Otherwise, this thread would wait forever if the sender lost power in the middle of the body.
+        set_tcp_options(connection)
     body: Body = yield ReadBody(original)
     if body.digest != hop.digest:
         raise _as_forged("the signature does not match the body")
@@ -62,9 +66,6 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if parts is None:
         return refuse(original, settings, status=VALUE_CHANGED_STATUS)
     original.restore(hop, parts)
-    connection = original.request.META.get("gunicorn.socket")  # other servers do not pass it on
-    if connection is not None and connection.family != socket.AF_UNIX:
-        set_tcp_options(connection)
     return None
 
 

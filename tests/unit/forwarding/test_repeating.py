@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import pairwise
 from typing import Any
 
@@ -205,6 +207,22 @@ def test_no_page_says_not_saved_after_a_silence(settings: Any, answer: Answer) -
     settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 0.1}
     response, _ = post([("web2", breaks), ("web3", answer)])
     assert (response.status_code, response.get("Retry-After")) == (504, None)
+
+
+def test_the_primary_probes_a_sender_whose_body_is_missing(settings: Any) -> None:
+    sent = []
+
+    def record(outgoing: OutgoingRequest) -> PrimaryResponse:
+        sent.append(dict(outgoing.headers))
+        return answers(outgoing)
+
+    post([("web2", record)])
+    settings.LITEFS = {**settings.LITEFS, "NODE": "web2"}
+    request = RequestFactory().post("/", b"x", "text/plain", headers=sent[0])
+    with socket.socket() as connection, closing(handle(request, holds_thread=True)) as steps:
+        request.META["gunicorn.socket"] = connection
+        assert isinstance(next(steps), ReadBody)
+        assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 def test_format_7_gets_no_id_and_no_repeat() -> None:
