@@ -283,6 +283,13 @@ def _check_static_candidate(settings: LiteFSSettings) -> Iterator[SettingProblem
         yield _yml_problem(("lease", "candidate"), "is set by litefs_django.", 'Set LITEFS["PRIMARY"] instead.')
 
 
+def _check_fuse_debug(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    """The debug log asks for the role while `setLease` holds its mutex (LiteFS v0.5.14, fuse/file_system.go)."""
+    if settings.litefs_yml.get("fuse", {}).get("debug", False) is not False:
+        message = "makes LiteFS hang when it becomes the primary: its debug log deadlocks with the change of the role."
+        yield _yml_problem(("fuse", "debug"), message, 'Remove it. For a log of all calls, set ["tracing"]["path"].')
+
+
 def _check_http_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     """Yield a problem if LiteFS would listen on another port than the one that the other nodes connect to."""
     address = settings.litefs_yml.get("http", {}).get("addr")
@@ -333,5 +340,6 @@ _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_shared_paths, {"SHARED_DIRECTORIES", "MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),
     (_check_shared_writes, {"SHARED_DIRECTORIES", "NODES", "SECRET"}),
     (_check_static_candidate, {"LITEFS_YML", "LEADER_ELECTION"}),
+    (_check_fuse_debug, {"LITEFS_YML"}),
     (_check_http_address, {"LITEFS_YML", "NODES", "NODE", "HTTP_PORT", "LEADER_ELECTION"}),
 )

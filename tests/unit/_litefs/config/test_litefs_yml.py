@@ -70,6 +70,13 @@ def test_values_without_equivalent_in_yaml(value: Any) -> None:
     assert "is not a str, number" in only(problems({**TWO_NODES, "LITEFS_YML": {"tracing": {"path": value}}})).message
 
 
+@pytest.mark.parametrize("value", [True, "yes"])
+def test_fuse_debug(value: object) -> None:
+    problem = only(problems({**TWO_NODES, "LITEFS_YML": {"fuse": {"debug": value}}}))
+    assert (problem.code, problem.setting) == ("E008", 'LITEFS["LITEFS_YML"]["fuse"]["debug"]')
+    parse_settings({**TWO_NODES, "LITEFS_YML": {"fuse": {"debug": False}}}, {})
+
+
 def test_candidate() -> None:
     """With a static lease a second candidate would be a second primary."""
     extra = {"LITEFS_YML": {"lease": {"candidate": False}}}
