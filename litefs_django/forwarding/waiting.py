@@ -105,7 +105,7 @@ class Wait:
             return True
         now = time.monotonic()
         with _lock:
-            began = _waiting.setdefault(self, now - self.waited)
+            began = _waiting.setdefault(self, now if self._deadline is None else self._deadline - self.timeout)
             if self._limit is None:
                 return True
             # Only requests before this one count, so that the oldest ones keep waiting.

@@ -18,7 +18,17 @@ from litefs_django import conf, current_request, node
 from litefs_django.current_request import StopReason
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.forwarding import receivers, signing, waiting
-from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
+from litefs_django.forwarding.blocking_steps import (
+    Forward,
+    ReadBody,
+    ReadMount,
+    RunInThread,
+    RunSync,
+    RunView,
+    Sleep,
+    Step,
+    Steps,
+)
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
@@ -164,6 +174,12 @@ def _lacks_clients_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PositionCookie, "catch_up", is_behind)
 
 
+def time_out(steps: Steps[HttpResponseBase]) -> Step:
+    """Let the primary stay silent, together with its LiteFS. Return the next step."""
+    assert isinstance(steps.throw(timed_out()), RunInThread)
+    return steps.send(False)
+
+
 def log_out(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
     """Let the running view delete the session's cookie. Return the response that the client gets."""
     response = HttpResponse()
@@ -178,7 +194,7 @@ def log_out(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
 def test_no_hook_runs_if_the_primary_may_have_run_it() -> None:
     steps = handle(RequestFactory().get("/"), holds_thread=True)
     forward(steps)
-    assert isinstance(steps.throw(timed_out()), RunView)
+    assert isinstance(time_out(steps), RunView)
     run_once(lambda: pytest.fail("The hook has run."))()
     assert log_out(steps).status_code == 504
 
@@ -196,7 +212,7 @@ def test_a_response_stays_stale_after_a_commit_to_another_database() -> None:
 def test_no_receiver_writes_if_the_primary_may_have_run_it() -> None:
     steps = handle(RequestFactory().get("/"), holds_thread=True)
     forward(steps)
-    assert isinstance(steps.throw(timed_out()), RunView)
+    assert isinstance(time_out(steps), RunView)
     close_resources(log_out(steps))
     hook = Mock()
     with receivers._guard_finish(hook, {}):
@@ -251,7 +267,7 @@ def test_view_runs_with_a_body_that_was_sent() -> None:
     steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
     sent = forward(steps)
     assert sum(map(len, sent.outgoing.body.chunks())) == 3_000_000
-    view = steps.throw(timed_out())
+    view = time_out(steps)
     assert isinstance(view, RunView)
     assert len(view.request.read()) == 3_000_000
     steps.close()
