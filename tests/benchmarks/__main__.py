@@ -11,8 +11,8 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits costs deployed directories distances failover forwarding full_load idle large local_start "
-    "losses metrics migrations overload pages queues reads relay replicas site sizes strangers synchronous "
+    "backup caches commits costs deployed directories distances failover forwarding full_load hold idle large "
+    "local_start losses metrics migrations overload pages queues reads relay replicas site sizes strangers synchronous "
     "uploads versions workers writers"
 )
 

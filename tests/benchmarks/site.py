@@ -18,14 +18,14 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from importlib.metadata import version
 from itertools import cycle
 from pathlib import Path
-from statistics import mean, median
-from typing import Any, NamedTuple
+from statistics import median
+from typing import Any
 from uuid import uuid4
 
 import psutil
@@ -34,7 +34,7 @@ from tests.benchmarks import site_sides
 from tests.benchmarks.postgresql import installed_version, running_servers
 from tests.benchmarks.sides import machine, new_cluster
 from tests.benchmarks.site_sides import SERVER_OPTIONS, Side
-from tests.benchmarks.site_visitors import QUERIES, VISITORS, SiteVisitor
+from tests.benchmarks.site_visitors import QUERIES, SiteVisitor, Visit, take_turn
 from tests.faults.actions import without_power
 from tests.faults.rounds import LEASE_TTL
 from tests.support.cluster import Cluster
@@ -46,7 +46,6 @@ ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "5"))
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "1.4"))
 FAILOVERS = int(os.environ.get("LITEFS_BENCH_FAILOVERS", "5"))
 ROUND_TRIP = 0.0005  # seconds
-LEAD_IN = 0.2  # the share of a turn that does not count
 
 SQLITE = "Plain SQLite"
 NODES = "Three nodes, same machine"
@@ -56,7 +55,6 @@ LINKED_POSTGRESQL = "PostgreSQL, 0.5 ms apart"
 COLUMNS = (SQLITE, NODES, POSTGRESQL, LINKED_NODES, LINKED_POSTGRESQL)
 WITHOUT_PAUSE = {SQLITE: "no failover", POSTGRESQL: "not measured", LINKED_POSTGRESQL: "not measured"}
 
-Visit = Callable[[SiteVisitor], None]
 # The labels of the time for one visitor and of the rate for several, and the visit.
 VISITS: list[tuple[str, str, Visit]] = [
     (f"A page with {QUERIES} queries, ms", "Pages per second", SiteVisitor.read_page),
@@ -67,11 +65,6 @@ MEMORY = "Memory in all, MB"
 PAUSE = "Pause in writes at a failover"
 
 Samples = dict[str, dict[str, list[float]]]  # by row and column
-
-
-class Turn(NamedTuple):
-    mean_seconds: float
-    per_second: float
 
 
 def run() -> dict[str, Any]:
@@ -91,7 +84,7 @@ def run() -> dict[str, Any]:
         sides = _start_sides(stack, clusters, network)
         _log("Warming up")
         for side in sides.values():
-            _warm_up(side)
+            side.warm_up()
         site_sides.adjust_round_trip(network, ROUND_TRIP)
 
         figures = _measure_rounds(sides, network)
@@ -121,19 +114,6 @@ def _start_sides(stack: ExitStack, clusters: dict[str, Cluster], network: Networ
     }
 
 
-def _warm_up(side: Side) -> None:
-    """Let the servers load their templates, and open their connections. The page gives each visitor a CSRF token."""
-
-    def visit_each_server(visitor: SiteVisitor) -> None:
-        for _, _, visit in VISITS:
-            for _ in side.servers:
-                visit(visitor)
-        visitor.disconnect()
-
-    with ThreadPoolExecutor(VISITORS) as pool:
-        list(pool.map(visit_each_server, side.visitors))
-
-
 def _measure_rounds(sides: dict[str, Side], network: Network) -> dict[str, Any]:
     rows: Samples = defaultdict(lambda: defaultdict(list))
     switch_cores: dict[str, list[float]] = defaultdict(list)
@@ -146,38 +126,14 @@ def _measure_rounds(sides: dict[str, Side], network: Network) -> dict[str, Any]:
         order = [*COLUMNS[first:], *COLUMNS[:first]]
         for time_label, rate_label, visit in VISITS:
             for name in order:
-                rows[time_label][name].append(1000 * _take_turn(sides[name].visitors[:1], visit).mean_seconds)
+                rows[time_label][name].append(1000 * take_turn(sides[name].visitors[:1], visit, SECONDS).mean_seconds)
             for name in order:
                 cpu_before = _cpu_seconds(switch)
-                rows[rate_label][name].append(_take_turn(sides[name].visitors, visit).per_second)
+                rows[rate_label][name].append(take_turn(sides[name].visitors, visit, SECONDS).per_second)
                 switch_cores[name].append((_cpu_seconds(switch) - cpu_before) / SECONDS)
         for name in order:
             rows[MEMORY][name].append(sides[name].megabytes())
     return {"rows": rows, "round_trips": round_trips, "switch_cores": switch_cores}
-
-
-def _take_turn(visitors: Sequence[SiteVisitor], visit: Visit) -> Turn:
-    """Repeat the visit without a pause. Count those that end after the lead-in, and within the turn."""
-    start = time.monotonic() + SECONDS * LEAD_IN
-    end = start + SECONDS * (1 - LEAD_IN)
-
-    def repeat(visitor: SiteVisitor) -> list[tuple[float, float]]:
-        times = []
-        ended = time.monotonic()
-        while ended < end:
-            began = ended
-            visit(visitor)
-            ended = time.monotonic()
-            times.append((began, ended))
-        visitor.disconnect()
-        return times
-
-    with ThreadPoolExecutor(len(visitors)) as pool:
-        times = [each for found in pool.map(repeat, visitors) for each in found]
-    # A short turn on a slow machine lasts until one visit counts.
-    cutoff = max(end, min((ended for _, ended in times if ended >= start), default=end))
-    durations = [ended - began for began, ended in times if start <= ended <= cutoff]
-    return Turn(mean(durations), len(durations) / (cutoff - start))
 
 
 def _cpu_seconds(processes: Iterable[psutil.Process]) -> float:

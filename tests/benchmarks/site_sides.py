@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from http.client import HTTPConnection
 from pathlib import Path
@@ -19,6 +20,7 @@ from typing import Any
 import psutil
 
 from tests.benchmarks.postgresql import Servers
+from tests.benchmarks.sides import new_cluster
 from tests.benchmarks.site_visitors import SiteVisitor
 from tests.support.applications import web_server
 from tests.support.cluster import Cluster
@@ -30,6 +32,7 @@ from tests.support.processes import Processes
 
 SERVERS = 3
 SERVER_OPTIONS = ["--threads=16", "--keep-alive=75"]
+NODE_OPTIONS: dict[str, Any] = {"server": "wsgi", "server_options": SERVER_OPTIONS, "tables": False}
 SETTINGS = "tests.benchmarks.ordinary_site.settings"
 DATA = [sys.executable, "-m", "tests.benchmarks.ordinary_site.data"]
 WEB_HOST = 1  # of the servers that reach PostgreSQL across the link
@@ -93,6 +96,21 @@ class Side:
                 total += process.memory_full_info().pss
         return total / 1e6
 
+    def warm_up(self) -> None:
+        """Let the servers load their templates, and open their connections. The page gives a visitor a CSRF token."""
+
+        def visit_each_server(visitor: SiteVisitor) -> None:
+            for visit in (visitor.read_page, visitor.send_form, visitor.write):
+                for _ in self.servers:
+                    visit()
+            visitor.disconnect()
+
+        with ThreadPoolExecutor(len(self.visitors)) as pool:
+            list(pool.map(visit_each_server, self.visitors))
+
+    def count_comments(self) -> int:
+        return sum(len(visitor.comments) for visitor in self.visitors)
+
     def check_rows(self) -> int:
         """Check that each server finds each acknowledged write once, and no other. Return their number."""
         comments = Counter(text for visitor in self.visitors for text in visitor.comments)
@@ -123,15 +141,26 @@ def start_stopped_nodes(cluster: Cluster) -> None:
     cluster.start("--migrate", "--verbosity=1")
 
 
-def start_sqlite(stack: ExitStack, directory: Path) -> Side:
-    pragmas = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL"
-    database = {
-        "ENGINE": "django.db.backends.sqlite3",
-        "NAME": str(directory / "plain.sqlite3"),
-        "OPTIONS": {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": 20},
-    }
-    servers = _start_servers(stack, directory, database, None)
-    return Side(servers, _run_data(servers[0], "fill"))
+def start_sqlite(stack: ExitStack, directory: Path, servers: int = SERVERS) -> Side:
+    database = _sqlite_database(directory / "plain.sqlite3", synchronous="FULL")
+    started = _start_servers(stack, directory, database, None, servers)
+    return Side(started, _run_data(started[0], "fill"))
+
+
+def start_bare(stack: ExitStack, **options: Any) -> Side:
+    """Start LiteFS on three nodes. All servers use the primary's mount, with Django's backend, and no standby."""
+    cluster = stack.enter_context(new_cluster(bare=True, **options))
+    cluster.start()
+    # LiteFS syncs the WAL.
+    database = _sqlite_database(cluster.primary.database(), synchronous="NORMAL")
+    servers = _start_servers(stack, cluster.directory, database, None)
+    return Side(servers, _run_data(servers[0], "fill"), [node.pid for node in cluster.nodes])
+
+
+def _sqlite_database(path: Path, *, synchronous: str) -> dict[str, Any]:
+    pragmas = f"PRAGMA journal_mode = WAL; PRAGMA synchronous = {synchronous}"
+    options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": 60}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options}
 
 
 def start_postgresql(stack: ExitStack, directory: Path, postgresql: Servers, network: Network | None = None) -> Side:
@@ -140,9 +169,9 @@ def start_postgresql(stack: ExitStack, directory: Path, postgresql: Servers, net
 
 
 def _start_servers(
-    stack: ExitStack, directory: Path, database: dict[str, Any], network: Network | None
+    stack: ExitStack, directory: Path, database: dict[str, Any], network: Network | None, count: int = SERVERS
 ) -> list[WebServer]:
-    servers = [WebServer(directory, database, network) for _ in range(SERVERS)]
+    servers = [WebServer(directory, database, network) for _ in range(count)]
     for server in servers:
         stack.callback(server.kill_remaining)
         server.start()

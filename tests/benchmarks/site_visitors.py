@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from itertools import cycle
+from statistics import mean
+from typing import NamedTuple
 from uuid import uuid4
 
 from tests.support.endpoint import Endpoint, Reply, send
@@ -15,6 +19,7 @@ VISITORS = 12
 ARTICLES = 200
 COMMENTS = 15  # on the page of an article
 QUERIES = 20  # of that page
+LEAD_IN = 0.2  # the share of a turn that does not count
 
 
 class SiteVisitor:
@@ -39,13 +44,14 @@ class SiteVisitor:
 
     def send_form(self) -> None:
         server = next(self._servers)
-        text = uuid4().hex
-        reply = self._post(server, "comment", {"text": text})
-        assert reply.status == 302, reply
-        self.comments.append(text)
-        page = self._get(server, reply.all("Location")[0])
-        assert text in page, page
+        page = self._get(server, self._comment(server))
+        assert self.comments[-1] in page, page
         assert page.count("Thank you.") == 1, page
+
+    def post(self) -> None:
+        """Send the form, but do not request the next page."""
+        self._comment(next(self._servers))
+        del self._cookies["messages"]
 
     def write(self) -> None:
         token = uuid4().hex
@@ -67,6 +73,14 @@ class SiteVisitor:
         for connection in self._connections.values():
             connection.close()
         self._connections.clear()
+
+    def _comment(self, server: Endpoint) -> str:
+        """Return the path of the next page."""
+        text = uuid4().hex
+        reply = self._post(server, "comment", {"text": text})
+        assert reply.status == 302, reply
+        self.comments.append(text)
+        return reply.all("Location")[0]
 
     def _get(self, server: Endpoint, path: str) -> str:
         reply = self._request(server, "GET", path, None)
@@ -97,3 +111,35 @@ class SiteVisitor:
             else:
                 self._cookies[name] = value
         return reply
+
+
+Visit = Callable[[SiteVisitor], None]
+
+
+class Turn(NamedTuple):
+    mean_seconds: float
+    per_second: float
+
+
+def take_turn(visitors: Sequence[SiteVisitor], visit: Visit, seconds: float) -> Turn:
+    """Repeat the visit without a pause. Count those that end after the lead-in, and within the turn."""
+    start = time.monotonic() + seconds * LEAD_IN
+    end = start + seconds * (1 - LEAD_IN)
+
+    def repeat(visitor: SiteVisitor) -> list[tuple[float, float]]:
+        times = []
+        ended = time.monotonic()
+        while ended < end:
+            began = ended
+            visit(visitor)
+            ended = time.monotonic()
+            times.append((began, ended))
+        visitor.disconnect()
+        return times
+
+    with ThreadPoolExecutor(len(visitors)) as pool:
+        times = [each for found in pool.map(repeat, visitors) for each in found]
+    # A short turn on a slow machine lasts until one visit counts.
+    cutoff = max(end, min((ended for _, ended in times if ended >= start), default=end))
+    durations = [ended - began for began, ended in times if start <= ended <= cutoff]
+    return Turn(mean(durations), len(durations) / (cutoff - start))

@@ -38,7 +38,7 @@ TEMPLATES = [
         },
     },
 ]
-ROOT_URLCONF = "tests.benchmarks.ordinary_site.urls"
+ROOT_URLCONF = "tests.benchmarks.ordinary_site." + ("timed_urls" if "LITEFS_BENCH_TIMERS" in os.environ else "urls")
 STATIC_URL = "static/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 LOGGING = {
