@@ -23,7 +23,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
-from litefs_django._litefs.peers.applications import health_check, https_identity
+from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.writing import request_ids
@@ -32,7 +32,7 @@ from litefs_django.forwarding.blocking_steps import RunInThread, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.signing import Delivery, DeliveryKind
-from litefs_django.forwarding.slow_responses import PROXY_ERRORS
+from litefs_django.forwarding.slow_responses import is_server_answering
 
 # Seconds for the other processes of a killed node to end.
 _DYING_TIME = 0.05
@@ -108,8 +108,7 @@ class Repeats:
         if not self._is_litefs_running(primary.name):
             return False
         try:
-            with health_check(primary.url, "liveness", _ANSWER_TIMEOUT, https_identity(self._settings)) as response:
-                return response.status in PROXY_ERRORS
+            return not is_server_answering(primary.url, https_identity(self._settings), _ANSWER_TIMEOUT)
         except (OSError, HTTPException):
             return True
 

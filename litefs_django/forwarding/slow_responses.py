@@ -26,6 +26,13 @@ _PROBE_TIMEOUT = 5.0
 PROXY_ERRORS = (502, 504)
 
 
+def is_server_answering(url: str, identity: Identity | None, timeout: float) -> bool:
+    """Return False if only a proxy answers the health check. Raise OSError or HTTPException if nothing does."""
+    with health_check(url, "liveness", timeout, identity) as response:
+        # A server that calls itself unhealthy still finishes its requests.
+        return response.status not in PROXY_ERRORS
+
+
 class _Probe:
     """Health checks of one server, one at a time. All requests of a process share them."""
 
@@ -44,10 +51,8 @@ class _Probe:
 
     def _ask(self, identity: Identity | None, timeout: float) -> None:
         try:
-            with health_check(self._url, "liveness", timeout, identity) as response:
-                # A server that calls itself unhealthy still finishes its requests.
-                if response.status not in PROXY_ERRORS:
-                    self.answered_at = time.monotonic()
+            if is_server_answering(self._url, identity, timeout):
+                self.answered_at = time.monotonic()
         except ConnectionRefusedError:
             self.refused_at = time.monotonic()
         except (OSError, HTTPException):

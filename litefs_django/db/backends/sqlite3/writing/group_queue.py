@@ -65,7 +65,8 @@ class Statement:
         self.sql = sql
         self.parameters = parameters
         self.request = current_request.get()
-        self.markers = markers_for(self.request, alias, has_saved_rows=not is_side_write(sql))
+        has_id = self.request is not None and bool(self.request.id)
+        self.markers = markers_for(self.request, alias, has_saved_rows=has_id and not is_side_write(sql))
         self.began = time.monotonic()
         self.result: Result | None = None
         self.outcome: Commit | CommitOutcomeUnknown | None = None
