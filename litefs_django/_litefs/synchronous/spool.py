@@ -155,7 +155,7 @@ class Spool:
         if not self.id or self._read_header() != (self.id, self._version):
             return False
         try:
-            # This also finds the number of the last round.
+            # `read` checks for damage, and finds the number of the last round.
             self.read()
         except OSError:
             return False

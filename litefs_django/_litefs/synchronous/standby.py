@@ -214,7 +214,7 @@ class Standby:
         """Log once that a majority has been connected for a while, and has not stored the record."""
         member = self._member
         if not member.member_list.has_majority({member.name, *member.peers}):
-            # This node is cut off. It is about to lose the lease, and logs that.
+            # The network is the cause, not the disks. The loss of the lease is logged separately.
             self._warn_at = monotonic() + self._silence
         elif monotonic() > self._warn_at:
             self._warn_at = math.inf

@@ -86,8 +86,8 @@ class InSync:
     def granted(self, node: str) -> InSync:
         """Return the record after this node has become the primary.
 
-        This is part of Raft's state machine, so each release must return the same. The node that proposes a command
-        applies all other rules, and sends the result.
+        Raft's state machine calls this method on every node, so each release must return the same record. All other
+        rules run only on the node that proposes a command, which sends their result.
         """
         if not self.nodes:
             return self
@@ -110,9 +110,9 @@ class InSync:
         return replace(self, version=max(self.version, recoveries + term * _VERSIONS_OF_TERM)) if self.nodes else self
 
     def after_proposals(self, proposed: Sequence[InSync]) -> InSync:
-        """Return the base for a record that is proposed while these may still become valid.
+        """Return the base for a record that is proposed while the `proposed` ones may still become valid.
 
-        It must outrank them, and must not take back their `settled` positions.
+        The new record needs a higher version than all of them, and must not lower their `settled` positions.
         """
         records = [self, *proposed]
         with_same_nodes = [each for each in records if (each.nodes, each.receivers) == (self.nodes, self.receivers)]

@@ -70,7 +70,7 @@ def is_expired(request_id: str) -> bool:
 def markers_for(request: RequestState | None, alias: str, *, has_saved_rows: bool = False) -> list[Marker]:
     """Return the markers for a commit of this request; it is None in other threads, and in a streaming response."""
     if alias == DIRECTORIES_DATABASE.alias:
-        # Its changes have ids of their own (directories/calls.py).
+        # Each change of a shared file already stores an id of its own (directories/calls.py).
         return []
     if request is None or (request.is_call and not request.id):
         # Any unfinished request may have caused this commit, so none of them may run again.
