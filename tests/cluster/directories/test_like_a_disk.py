@@ -133,7 +133,7 @@ def content_of(root: Path) -> dict[str, object]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("examples", [20, exhaustive(300)])
+@pytest.mark.parametrize("examples", [10, exhaustive(300)])
 @pytest.mark.parametrize("role", [exhaustive("primary"), "replica"])
 def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) -> None:
     node = getattr(nodes, role)

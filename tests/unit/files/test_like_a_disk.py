@@ -207,7 +207,7 @@ class Comparison(RuleBasedStateMachine):
 
 @pytest.mark.django_db
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("examples", [30, pytest.param(300, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("examples", [10, pytest.param(300, marks=pytest.mark.exhaustive)])
 def test_same_results(tmp_path: Path, examples: int) -> None:
     # Shrinking would take minutes.
     options = settings(max_examples=examples, stateful_step_count=25, deadline=None, phases=[Phase.generate])

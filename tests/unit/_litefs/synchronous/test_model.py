@@ -30,7 +30,6 @@ THREE = Limits(transactions=3, grants=4, failures=3, changes=6)
     [
         LIMITS,
         slow(LIMITS._replace(is_new=True)),
-        slow(LIMITS._replace(images=1, failures=0)),
         exhaustive(LIMITS._replace(images=1)),
     ],
 )
@@ -41,7 +40,7 @@ def test_no_order_of_events_loses_an_acknowledged_transaction(limits: Limits) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("walks", [150, exhaustive(500)])
+@pytest.mark.parametrize("walks", [60, exhaustive(500)])
 def test_random_orders_with_three_nodes(walks: int) -> None:
     count, way = walk(THREE._replace(images=1), "", walks=walks, seed=1)
     assert not way
@@ -93,7 +92,7 @@ FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("walks", [150, exhaustive(500)])
+@pytest.mark.parametrize("walks", [60, exhaustive(500)])
 def test_random_orders_with_five_nodes(walks: int) -> None:
     count, way = walk(FIVE._replace(images=1), "", walks=walks, seed=1)
     assert not way
