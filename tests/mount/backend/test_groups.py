@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import sqlite3
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -76,7 +77,7 @@ class Groups:
 
 @pytest.fixture
 def groups(pair: Cluster, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch) -> Iterator[Groups]:
-    monkeypatch.setattr(group_queue, "_MAX_AGE", 60)
+    monkeypatch.setattr(group_queue, "_MAX_WORK", 60)
     monkeypatch.setattr(group_connection, "_SLOW", 60)
     with Supervisor(pair.primary) as supervisor:
         yield Groups(pair, django_connection, supervisor)
@@ -158,6 +159,19 @@ def test_a_slow_statement_runs_alone(groups: Groups, monkeypatch: pytest.MonkeyP
         groups.run(create("a"), sql(f"INSERT INTO cluster_author (name) {numbers} SELECT sum(i) FROM n")) == [None] * 2
     )
     assert (groups.names(), groups.txid() - before) == ("99999a", 2)
+
+
+@pytest.mark.parametrize(("max_work", "commits"), [(0.05, 1), (1e-5, 3)])
+def test_only_its_own_work_ends_a_group(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, max_work: float, commits: int
+) -> None:
+    """On a busy machine, the group's thread waits for a core between two statements."""
+    run = GroupConnection.run
+    monkeypatch.setattr(group_queue, "_MAX_WORK", max_work)
+    monkeypatch.setattr(GroupConnection, "run", lambda *args: (time.sleep(0.06), run(*args))[1])
+    before = groups.txid()
+    assert groups.run(*map(create, "abc")) == [None] * 3
+    assert (groups.names(), groups.txid() - before) == ("abc", commits)
 
 
 def test_each_request_knows_its_own_commit(groups: Groups) -> None:

@@ -24,7 +24,9 @@ from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write,
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
 
-_MAX_AGE = 0.05  # seconds after which a group takes no further statement, so that other writers get their turn
+# CPU seconds after which a group takes no further statement, so that other writers get their turn. By the clock, a busy
+# machine would fit only one or two into a group, and all others would have to queue for the writer lock again.
+_MAX_WORK = 0.05
 _IDLE = 1.0  # seconds without statements after which the thread ends
 _LIFETIME = 5.0  # seconds after which the connection is replaced: only a new one reads the statistics of ANALYZE
 
@@ -223,8 +225,8 @@ class GroupQueue:
         is_usable = False
         try:
             connection.begin()
-            end = time.monotonic() + _MAX_AGE
-            while time.monotonic() < end:
+            end = time.thread_time() + _MAX_WORK
+            while time.thread_time() < end:
                 statement = self._take(taken)
                 if statement is None:
                     break
