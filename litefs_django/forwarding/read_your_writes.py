@@ -46,6 +46,7 @@ class PositionCookie:
         self._request = request
         self._settings = settings
         self._began = time.monotonic()
+        self._timeline = node.timeline()
         self._positions = read_positions(request)
         self._history = self._positions.pop(_HISTORY, 0)
         # True if the primary itself has not reached the position: the database was replaced.
@@ -118,6 +119,9 @@ class PositionCookie:
                 yield Sleep(node.PAUSE)
                 current = yield from self._current_txid(alias)
             if current is not None:
+                # The browser's next request brings this position back. If the timeline has changed since the request
+                # began, the entry never matches.
+                _remember(alias, current, self._timeline)
                 current = max(current, self._backlog_txid(alias))
                 # A database that this request has not used keeps its position, unless that is stale.
                 positions[alias] = current if alias in seen else min(current, txid)
@@ -162,8 +166,7 @@ class PositionCookie:
             if _is_known(alias, txid, timeline):
                 continue
             current = yield from self._current_txid(alias)
-            if current and timeline:
-                _reached[alias] = (timeline, current)
+            _remember(alias, current, timeline)
             if current is not None and current < txid:
                 return True
         return False
@@ -174,6 +177,12 @@ class PositionCookie:
             return None
         position = yield ReadMount(lambda: node.position(alias))
         return position.txid if position else 0
+
+
+def _remember(alias: str, txid: int | None, timeline: object) -> None:
+    """Record that this node has had the transaction. `timeline` must be from before that was found."""
+    if txid and timeline and not _is_known(alias, txid, timeline):
+        _reached[alias] = (timeline, txid)
 
 
 def _is_known(alias: str, txid: int, timeline: object) -> bool:

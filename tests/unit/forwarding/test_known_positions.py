@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from django.core import signing
+from django.http import HttpResponse
 from django.test import RequestFactory
 
 from litefs_django import conf, node
@@ -44,3 +45,23 @@ def test_position_is_read_once(settings: Any, tmp_path: Path, monkeypatch: pytes
             node_file.mark_mount_down()
             node_file.mark_mount_up()
         assert is_behind(7)
+
+
+@pytest.mark.parametrize("has_failed_over", [False, True])
+def test_position_of_a_response_is_not_read(
+    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_failed_over: bool
+) -> None:
+    """A failover during the request may have discarded its transaction."""
+    settings.LITEFS = {"RUN_PATH": str(tmp_path)}
+    position = Mock(return_value=Mock(txid=5))
+    monkeypatch.setattr(node, "position", position)
+    monkeypatch.setattr(read_your_writes, "_reached", {})
+    with closing(NodeFileWriter(tmp_path)) as node_file:
+        node_file.mark_mount_up()
+        NodeFileLeaseWriter(tmp_path).set_history(1)
+        cookie = read_your_writes.PositionCookie(RequestFactory().post("/"), conf.get_settings())
+        if has_failed_over:
+            NodeFileLeaseWriter(tmp_path).set_history(2)
+        state = Mock(written={"default"}, reads={}, commits={"default": Mock(find_newest_txid=lambda: 7)})
+        run_steps(cookie.update(HttpResponse(), state), Mock())
+        assert is_behind(7) is position.called is has_failed_over
