@@ -31,7 +31,7 @@ from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
-from litefs_django.db.backends.sqlite3.writing import stray_locks
+from litefs_django.db.backends.sqlite3.writing import precedence, stray_locks
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation, Requests
 from litefs_django.db.backends.sqlite3.writing.failures import check_first_write, translate_error
 from litefs_django.db.backends.sqlite3.writing.large_transactions import SpillGuard
@@ -106,6 +106,9 @@ class Transaction:
         # Wait only if this statement has committed. The locks are free by now, so other writers continue meanwhile.
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
+            # A group's callers still have to wait for the standby. Single statements gain nothing by giving way.
+            if kind is StatementKind.COMMIT and self.confirmation.pending is None:
+                precedence.give_way(self._role.database_file.path)
         return result
 
     def lock_late(self, lock_database: Callable[[], None]) -> None:
@@ -283,6 +286,7 @@ class Transaction:
         """
         if commits_for is not None:
             self.confirmation.prepare(commits_for)
+            self.locks.end_precedence()
         try:
             return run_with_remaining_timeout(waited, self.connection, statement)
         except (OverflowError, UnicodeEncodeError):

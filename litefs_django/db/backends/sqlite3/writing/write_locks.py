@@ -28,6 +28,7 @@ from litefs_django._litefs.system.file_lock import (
 )
 from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.writing.precedence import Precedence
 
 T = TypeVar("T")
 
@@ -48,6 +49,7 @@ class WriteLocks:
         self._waited = 0.0
         self._writer_lock: FileLock | None = None
         self._commit_lock: FileLock | None = None
+        self._precedence: Precedence | None = None
 
     @property
     def has_writer_lock(self) -> bool:
@@ -71,6 +73,7 @@ class WriteLocks:
         finally:
             metrics.observe_duration(metrics.writer_lock_wait, begin, self._database_file.alias)
         self.taken_by = threading.get_ident()
+        self._precedence = Precedence(self._database_file.path)
         _last_writers[self._database_file.alias] = ref(self), time.monotonic()
         if with_commit_lock:
             self.take_commit_lock(should_give_up, deadline)
@@ -117,9 +120,15 @@ class WriteLocks:
         reset = partial(setattr, self, "_waited", 0.0)
         return run_with_cleanup(reset, run)
 
+    def end_precedence(self) -> None:
+        if self._precedence is not None:
+            self._precedence.end()
+            self._precedence = None
+
     def release_writer_lock(self) -> None:
         if self._writer_lock is not None:
             self._writer_lock.release()
+        self.end_precedence()
 
     def release_commit_lock(self) -> None:
         if self._commit_lock is not None:
