@@ -12,7 +12,7 @@ through 12 connections with TLS. The sides take turns, and a ratio is the median
 - The idle CPU time is that of one machine in a second. "launcher" is the process that starts gunicorn.
 - The `atomic()` blocks are those of `commits`, with 16 writers on local nodes. The machines are off by then.
 
-LITEFS_BENCH_TURNS is the number of each side's turns.
+Arguments select parts. LITEFS_BENCH_TURNS is the number of each side's turns.
 """
 
 from __future__ import annotations
@@ -37,28 +37,33 @@ DEPLOYS = 3
 SECONDS = 2
 IDLE_SECONDS = 3
 NOW = "now"
-# The request, where it is sent, and the target beside the last release.
-REQUESTS = [
-    (PAGE, "primary", "at least 1.2"),
-    (PAGE, "replica", "at least 1.2"),
-    (STATIC, "primary", ""),
-    (WRITE, "primary", "at least 1.5"),
-    (WRITE, "replica", "at least 1.5"),
-    (FORM, "primary", ""),
-    (FORM, "replica", ""),
-]
+SELECTABLE_PARTS = ["pages", "writes", "idle", "deploys", "blocks"]
+# The request, where it is sent, and the target beside the plain site.
+PAGES = [(PAGE, "primary", "at least 0.85"), (PAGE, "replica", "at least 0.85"), (STATIC, "primary", "")]
+WRITES = [(name, where, "") for name in (WRITE, FORM) for where in ("primary", "replica")]
 
 Row = dict[str, Any]
 
 
-def run() -> list[Row]:
+def run(*parts: str) -> list[Row]:
     if os.geteuid() or shutil.which("wrk") is None:
         raise SystemExit("This benchmark needs root, and Debian's package wrk.")
-    with ExitStack() as stack, redirect_stdout(sys.stderr):
-        sites = {NOW: Site(stack), LAST: Site(stack, LAST)}
-        sites[LAST].start_plain_site()
-        rows = [*measure_requests(sites), *measure_idle(sites), *measure_deploys(sites)]
-    return [*rows, *measure_blocks()]
+    selected = set(parts or SELECTABLE_PARTS)
+    rows: list[Row] = []
+    if selected != {"blocks"}:
+        with ExitStack() as stack, redirect_stdout(sys.stderr):
+            sites = {NOW: Site(stack), LAST: Site(stack, LAST)}
+            sites[LAST].start_plain_site()
+            on_machines = {
+                "pages": measure_requests(sites, PAGES),
+                "writes": measure_requests(sites, WRITES),
+                "idle": measure_idle(sites),
+                "deploys": measure_deploys(sites),
+            }
+            rows += [row for part, measuring in on_machines.items() if part in selected for row in measuring]
+    if "blocks" in selected:
+        rows += measure_blocks()
+    return rows
 
 
 def table(figures: list[Row]) -> list[list[str]]:
@@ -67,7 +72,7 @@ def table(figures: list[Row]) -> list[list[str]]:
         cells = [row["figure"], row["side"], f"{row['value']:.4g}"]
         ratios = row["ratios"]
         if row["side"] == NOW:
-            cells += ["", "", ""]
+            cells += ["", "", row["target"]]
         else:
             cells += [f"{median(ratios):.2f}", f"{min(ratios):.2f}-{max(ratios):.2f}", row["target"]]
         times = [row["cpu"][kind] for kind in KINDS]
@@ -75,12 +80,12 @@ def table(figures: list[Row]) -> list[list[str]]:
     return lines
 
 
-def measure_requests(sites: dict[str, Site]) -> Iterator[Row]:
-    for name, where, target in REQUESTS:
+def measure_requests(sites: dict[str, Site], requests: list[tuple[str, str, str]]) -> Iterator[Row]:
+    for name, where, target in requests:
         sides = {side: partial(site.load, name, where, SECONDS) for side, site in sites.items()}
         sides["plain"] = partial(sites[LAST].load, name, "plain", SECONDS)
         _take_turns(sides, 1)  # warms up
-        yield from _rows(f"{name}s a second, {where}", _take_turns(sides, TURNS), target)
+        yield from _rows(f"{name}s a second, {where}", _take_turns(sides, TURNS), plain=target)
     for site in sites.values():
         assert site.find_primary() == site.primary, "The primary has changed."
 
@@ -95,19 +100,19 @@ def measure_idle(sites: dict[str, Site]) -> Iterator[Row]:
             machine_seconds = len(site.machines.running) * (time.monotonic() - began)
             used = divide(cpu_ms(site.machines) - before[side], machine_seconds)
             samples[side].append(Sample(sum(used.values()) / 10, used))
-    yield from _rows("idle, % of a core", samples, "at most 0.5")
+    yield from _rows("idle, % of a core", samples, now="at most 5")
 
 
 def measure_deploys(sites: dict[str, Site]) -> Iterator[Row]:
-    yield from _rows("first deploy, seconds", {side: [site.first_deploy] for side, site in sites.items()}, "")
+    yield from _rows("first deploy, seconds", {side: [site.first_deploy] for side, site in sites.items()})
     samples = _take_turns({side: site.deploy for side, site in sites.items()}, DEPLOYS)
-    yield from _rows("deploy of a line, seconds", samples, "at most 0.6")
+    yield from _rows("deploy of a line, seconds", samples)
 
 
 def measure_blocks() -> Iterator[Row]:
     with ExitStack() as stack:
         samples = _take_turns(blocks.start_sides(stack, NOW), TURNS)
-    yield from _rows("atomic() blocks a second", samples, "at least 1.3")
+    yield from _rows("atomic() blocks a second", samples)
 
 
 def _take_turns(sides: Mapping[str, Callable[[], Sample]], turns: int) -> dict[str, list[Sample]]:
@@ -120,13 +125,14 @@ def _take_turns(sides: Mapping[str, Callable[[], Sample]], turns: int) -> dict[s
     return samples
 
 
-def _rows(figure: str, samples: dict[str, list[Sample]], target: str) -> Iterator[Row]:
+def _rows(figure: str, samples: dict[str, list[Sample]], **targets: str) -> Iterator[Row]:
+    """`targets` are by side."""
     for side, turns in samples.items():
         yield {
             "figure": figure,
             "side": side,
             "value": median(turn.value for turn in turns),
             "ratios": [now.value / turn.value for now, turn in zip(samples[NOW], turns, strict=True)],
-            "target": target if side == LAST else "",
+            "target": targets.get(side, ""),
             "cpu": {kind: median(turn.cpu.get(kind, 0) for turn in turns) for kind in KINDS},
         }

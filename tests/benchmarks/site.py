@@ -1,14 +1,15 @@
-"""One ordinary site on plain SQLite, on three nodes and on PostgreSQL: the table of the manual's performance page.
+"""One ordinary site on plain SQLite, bare LiteFS, three nodes and PostgreSQL: the manual's table of performance.
 
 It needs root, and Debian's package postgresql. TMPDIR must be on a disk. That page describes the sides. In each round,
 each side has a turn for each row, and another side begins. A turn's first fifth does not count. The time for one
-visitor is the mean of a turn, so that it includes the primary and the replicas alike.
+visitor is the mean of half a turn, so that it includes the primary and the replicas alike.
 
 In a failover, all processes of the primary are killed, and across the link its packets are dropped, too. From then on,
 a new write reaches one of the other nodes every 0.1 s. The pause ends with the first one that is acknowledged.
 
 LITEFS_BENCH_ROUNDS, LITEFS_BENCH_SECONDS and LITEFS_BENCH_FAILOVERS are the number of rounds, the length of a turn, and
-the number of failovers of each cluster.
+the number of failovers of each cluster. LITEFS_BENCH_SYNC_MS is the time of a sync: 2 as on a rented disk, or 0 for
+this machine's own.
 """
 
 from __future__ import annotations
@@ -33,8 +34,9 @@ import psutil
 from tests.benchmarks import site_sides
 from tests.benchmarks.postgresql import installed_version, running_servers
 from tests.benchmarks.sides import machine, new_cluster
-from tests.benchmarks.site_sides import SERVER_OPTIONS, Side
+from tests.benchmarks.site_sides import NODE_OPTIONS, Side
 from tests.benchmarks.site_visitors import QUERIES, SiteVisitor, Visit, take_turn
+from tests.benchmarks.slow_syncs import measure_sync, slow_down_syncs
 from tests.faults.actions import without_power
 from tests.faults.rounds import LEASE_TTL
 from tests.support.cluster import Cluster
@@ -43,17 +45,19 @@ from tests.support.network import Network, network_problem
 from tests.support.node import Node
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "5"))
-SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "1.4"))
+SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "5"))
 FAILOVERS = int(os.environ.get("LITEFS_BENCH_FAILOVERS", "5"))
+SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "2")) / 1000
 ROUND_TRIP = 0.0005  # seconds
 
 SQLITE = "Plain SQLite"
+BARE = "Bare LiteFS"
 NODES = "Three nodes, same machine"
 POSTGRESQL = "PostgreSQL, same machine"
 LINKED_NODES = "Three nodes, 0.5 ms apart"
 LINKED_POSTGRESQL = "PostgreSQL, 0.5 ms apart"
-COLUMNS = (SQLITE, NODES, POSTGRESQL, LINKED_NODES, LINKED_POSTGRESQL)
-WITHOUT_PAUSE = {SQLITE: "no failover", POSTGRESQL: "not measured", LINKED_POSTGRESQL: "not measured"}
+COLUMNS = (SQLITE, BARE, NODES, POSTGRESQL, LINKED_NODES, LINKED_POSTGRESQL)
+WITHOUT_PAUSE = {SQLITE: "no failover"} | dict.fromkeys((BARE, POSTGRESQL, LINKED_POSTGRESQL), "not measured")
 
 # The labels of the time for one visitor and of the rate for several, and the visit.
 VISITS: list[tuple[str, str, Visit]] = [
@@ -72,12 +76,14 @@ def run() -> dict[str, Any]:
         raise SystemExit(f"This benchmark needs a simulated network, but {problem}.")
     if installed_version() is None:
         raise SystemExit("PostgreSQL is missing. Install Debian's package postgresql.")
+    own_sync = measure_sync()
+    slow_down_syncs(SYNC)
+    syncs = {"own_sync": own_sync, "sync": measure_sync()}
     with ExitStack() as stack:
         _log("Starting the sides")
-        options: dict[str, Any] = {"server": "gunicorn", "server_options": SERVER_OPTIONS, "tables": False}
         clusters = {
-            NODES: stack.enter_context(new_cluster(**options)),
-            LINKED_NODES: stack.enter_context(new_cluster(network=True, **options)),
+            NODES: stack.enter_context(new_cluster(**NODE_OPTIONS)),
+            LINKED_NODES: stack.enter_context(new_cluster(network=True, **NODE_OPTIONS)),
         }
         clusters[LINKED_NODES].start_services()
         network = clusters[LINKED_NODES].network
@@ -95,7 +101,8 @@ def run() -> dict[str, Any]:
             cluster.wait_equal()
         figures["writes"] = sum(side.check_rows() for side in sides.values())
     _log("Done")
-    return figures | {"postgresql": installed_version(), "psycopg": version("psycopg"), "gunicorn": version("gunicorn")}
+    versions = {"postgresql": installed_version(), "psycopg": version("psycopg"), "gunicorn": version("gunicorn")}
+    return figures | syncs | versions
 
 
 def _log(step: str) -> None:
@@ -108,6 +115,7 @@ def _start_sides(stack: ExitStack, clusters: dict[str, Cluster], network: Networ
     far = stack.enter_context(running_servers(standbys=1, network=network))
     return {
         SQLITE: site_sides.start_sqlite(stack, directory),
+        BARE: site_sides.start_bare(stack),
         POSTGRESQL: site_sides.start_postgresql(stack, directory, near),
         LINKED_POSTGRESQL: site_sides.start_postgresql(stack, directory, far, network),
         **{name: site_sides.start_nodes(cluster) for name, cluster in clusters.items()},
@@ -126,7 +134,8 @@ def _measure_rounds(sides: dict[str, Side], network: Network) -> dict[str, Any]:
         order = [*COLUMNS[first:], *COLUMNS[:first]]
         for time_label, rate_label, visit in VISITS:
             for name in order:
-                rows[time_label][name].append(1000 * take_turn(sides[name].visitors[:1], visit, SECONDS).mean_seconds)
+                turn = take_turn(sides[name].visitors[:1], visit, SECONDS / 2)
+                rows[time_label][name].append(1000 * turn.mean_seconds)
             for name in order:
                 cpu_before = _cpu_seconds(switch)
                 rows[rate_label][name].append(take_turn(sides[name].visitors, visit, SECONDS).per_second)
@@ -239,6 +248,8 @@ def _conditions(figures: dict[str, Any]) -> list[str]:
         f"All {figures['writes']:,} acknowledged writes were in the databases afterwards.",
         "",
         f"- **Machine:** {found['machine']}.",
+        f"- **Disk:** a sync took {1000 * figures['sync']:.1f} ms for all sides. The disk itself needs "
+        f"{1000 * figures['own_sync']:.1f} ms.",
         f"- **Versions:** Python {found['python']}, Django {found['django']}, gunicorn {figures['gunicorn']}, "
         f"SQLite {found['sqlite']}, LiteFS {found['litefs']},",
         f"  PostgreSQL {figures['postgresql']}, psycopg {figures['psycopg']}.",
