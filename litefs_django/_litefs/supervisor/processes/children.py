@@ -24,7 +24,6 @@ GRACE = 5.0  # seconds between SIGTERM and SIGKILL
 _KILL_TIME = 0.5  # seconds for SIGKILL to take effect
 
 _PR_SET_PDEATHSIG = 1
-_PR_SET_TIMERSLACK = 29
 _libc = ctypes.CDLL(None)
 _libc.prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
 
@@ -114,18 +113,15 @@ class ProcessManager:
         environment: Mapping[str, str] | None = None,
         descriptors: Collection[int] = (),
         on_line: Callable[[bytes], None] | None = None,
-        timer_slack_ns: int = 0,
     ) -> ChildProcess:
         """Start a command, which inherits `descriptors`. Raise OSError if that fails.
 
         `environment` is added to the supervisor's. If `is_logged` is False, the command inherits stdout and stderr.
         Otherwise, its output becomes a part of the log, and `on_line` is called with each line in another thread.
-        Linux may end the command's sleeps `timer_slack_ns` late; 0 keeps the usual value.
         """
         parent = os.getpid()
 
-        def prepare_child() -> None:
-            _libc.prctl(_PR_SET_TIMERSLACK, timer_slack_ns, 0, 0, 0)
+        def set_death_signal() -> None:
             _libc.prctl(_PR_SET_PDEATHSIG, int(parent_death_signal), 0, 0, 0)
             if os.getppid() != parent:  # the parent died before prctl()
                 os._exit(1)
@@ -141,7 +137,7 @@ class ProcessManager:
                 env=os.environ | (environment or {}),
                 start_new_session=True,
                 pass_fds=descriptors,
-                preexec_fn=prepare_child,
+                preexec_fn=set_death_signal,
             )
         finally:
             if pipe is not None:

@@ -28,9 +28,6 @@ logger = logging.getLogger(__name__)
 _GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
 _UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
 _ABORT_INTERVAL = 10.0  # seconds after an attempt that has failed
-# Go's monitor thread sleeps for 20 µs at a time while a system call runs (runtime/proc.go: sysmon). With Linux's usual
-# slack, those wake-ups are a fifth of LiteFS's CPU time.
-_TIMER_SLACK_NS = 1_000_000
 _LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
 _READ_TIME = 0.1  # seconds for the last read of the mount; if LiteFS hangs, that read ends when it exits
 _FATAL = 99  # LiteFS's exit code if it fails in a transaction
@@ -241,7 +238,6 @@ class LiteFSProcess:
                     environment=environment,
                     descriptors=descriptors,
                     on_line=self._check_line,
-                    timer_slack_ns=_TIMER_SLACK_NS,
                 )
         except OSError as error:
             if not self._was_ever_up:

@@ -282,13 +282,6 @@ class TestChildren:
         assert not child.is_gone
         wait_until(lambda: stop(children, child), "the grandchild is killed")
 
-    def test_timer_slack(self, children: ProcessManager) -> None:
-        usual = Path("/proc/self/timerslack_ns").read_text().strip()
-        for slack, expected in ((1_000_000, "1000000"), (0, usual)):
-            command = ["grep", "-qx", expected, "/proc/self/timerslack_ns"]
-            child = children.start("app", command, parent_death_signal=signal.SIGKILL, timer_slack_ns=slack)
-            assert reap(children, child) == 0
-
     def test_child_does_not_outlive_its_parent(self) -> None:
         code = """
 import os, signal, time
