@@ -120,7 +120,7 @@ class PositionCookie:
                 current = yield from self._current_txid(alias)
             if current is not None:
                 # The browser's next request brings this position back. If the timeline has changed since the request
-                # began, the entry never matches.
+                # began, the entry never matches. This node has not applied the backlog, so that comes afterwards.
                 _remember(alias, current, self._timeline)
                 current = max(current, self._backlog_txid(alias))
                 # A database that this request has not used keeps its position, unless that is stale.

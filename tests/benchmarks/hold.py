@@ -8,6 +8,7 @@ their own, because the timers take time. For each step, it shows the holder's CP
 time of the worker's other threads, which mostly have the GIL meanwhile. The rest is LiteFS.
 
 Arguments select parts. LITEFS_BENCH_ROUNDS and LITEFS_BENCH_SECONDS are the number of rounds and the length of a turn.
+LITEFS_BENCH_SYNC_MS makes each sync take that long.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from tests.benchmarks import site_sides
 from tests.benchmarks.sides import new_cluster
 from tests.benchmarks.site_sides import Side
 from tests.benchmarks.site_visitors import VISITORS, SiteVisitor, Visit, take_turn
+from tests.benchmarks.slow_syncs import slow_down_syncs
 from tests.released import LAST, unpack
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "7"))
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
+SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "0")) / 1000
 SELECTABLE_PARTS = ["account", "one_node", "three_nodes"]
 VERSIONS = {LAST: LAST, "this version": ""}
 REFERENCE = "reference"
@@ -40,6 +43,7 @@ Row = list[str]
 
 
 def run(*parts: str) -> list[Row]:
+    slow_down_syncs(SYNC)
     rows = [["", *VERSIONS, "goal"]]
     for name, measure in zip(SELECTABLE_PARTS, (_account, _one_node, _three_nodes), strict=True):
         if name in parts or not parts:

@@ -248,7 +248,7 @@ def _conditions(figures: dict[str, Any]) -> list[str]:
         f"All {figures['writes']:,} acknowledged writes were in the databases afterwards.",
         "",
         f"- **Machine:** {found['machine']}.",
-        f"- **Disk:** a sync took {1000 * figures['sync']:.1f} ms for all sides. The disk itself needs "
+        f"- **Disk:** a sync took {1000 * figures['sync']:.1f} ms without load, for all sides. The disk itself needs "
         f"{1000 * figures['own_sync']:.1f} ms.",
         f"- **Versions:** Python {found['python']}, Django {found['django']}, gunicorn {figures['gunicorn']}, "
         f"SQLite {found['sqlite']}, LiteFS {found['litefs']},",

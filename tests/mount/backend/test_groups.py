@@ -78,6 +78,7 @@ class Groups:
 @pytest.fixture
 def groups(pair: Cluster, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch) -> Iterator[Groups]:
     monkeypatch.setattr(group_queue, "_MAX_WORK", 60)
+    monkeypatch.setattr(group_queue, "_MAX_AGE", 60)
     monkeypatch.setattr(group_connection, "_SLOW", 60)
     with Supervisor(pair.primary) as supervisor:
         yield Groups(pair, django_connection, supervisor)
@@ -161,13 +162,15 @@ def test_a_slow_statement_runs_alone(groups: Groups, monkeypatch: pytest.MonkeyP
     assert (groups.names(), groups.txid() - before) == ("99999a", 2)
 
 
-@pytest.mark.parametrize(("max_work", "commits"), [(0.05, 1), (1e-5, 3)])
-def test_only_its_own_work_ends_a_group(
-    groups: Groups, monkeypatch: pytest.MonkeyPatch, max_work: float, commits: int
+@pytest.mark.parametrize(
+    ("limit", "seconds", "commits"), [("_MAX_WORK", 0.05, 1), ("_MAX_WORK", 1e-5, 3), ("_MAX_AGE", 0.05, 3)]
+)
+def test_the_limits_of_a_group(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, limit: str, seconds: float, commits: int
 ) -> None:
     """On a busy machine, the group's thread waits for a core between two statements."""
     run = GroupConnection.run
-    monkeypatch.setattr(group_queue, "_MAX_WORK", max_work)
+    monkeypatch.setattr(group_queue, limit, seconds)
     monkeypatch.setattr(GroupConnection, "run", lambda *args: (time.sleep(0.06), run(*args))[1])
     before = groups.txid()
     assert groups.run(*map(create, "abc")) == [None] * 3

@@ -24,9 +24,10 @@ from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write,
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
 
-# CPU seconds after which a group takes no further statement, so that other writers get their turn. By the clock, a busy
-# machine would fit only one or two into a group, and all others would have to queue for the writer lock again.
+# CPU seconds after which a group takes no further statement, so that other writers get their turn. In 50 ms by the
+# clock, a busy machine runs only one or two, and all others would have to queue for the writer lock again.
 _MAX_WORK = 0.05
+_MAX_AGE = 1.0  # seconds by the clock, so that the callers and the other writers do not time out
 _IDLE = 1.0  # seconds without statements after which the thread ends
 _LIFETIME = 5.0  # seconds after which the connection is replaced: only a new one reads the statistics of ANALYZE
 
@@ -225,8 +226,9 @@ class GroupQueue:
         is_usable = False
         try:
             connection.begin()
-            end = time.thread_time() + _MAX_WORK
-            while time.thread_time() < end:
+            end_of_work = time.thread_time() + _MAX_WORK
+            end = time.monotonic() + _MAX_AGE
+            while time.thread_time() < end_of_work and time.monotonic() < end:
                 statement = self._take(taken)
                 if statement is None:
                     break

@@ -39,6 +39,7 @@ from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import (
     WriteLocks,
     close_with_thread,
+    holds_writer_lock,
     run_with_remaining_timeout,
 )
 from litefs_django.exceptions import NotPrimaryError
@@ -107,7 +108,7 @@ class Transaction:
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
             # A group's callers still have to wait for the standby. Single statements gain nothing by giving way.
-            if kind is StatementKind.COMMIT and self.confirmation.pending is None:
+            if kind is StatementKind.COMMIT and self.confirmation.pending is None and not holds_writer_lock():
                 precedence.give_way(self._role.database_file.path)
         return result
 

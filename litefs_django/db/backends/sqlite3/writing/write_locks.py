@@ -162,6 +162,12 @@ def longest_write() -> float:
     return time.monotonic() - min(times) if times else 0.0
 
 
+def holds_writer_lock() -> bool:
+    """Return True if this thread holds the writer lock of any database."""
+    all_locks = [reference() for reference, _ in _last_writers.copy().values()]
+    return any(locks and locks.has_writer_lock and locks.taken_by == threading.get_ident() for locks in all_locks)
+
+
 def open_lock(database_file: DatabaseFile, path_of: Callable[[Path, str], Path]) -> FileLock:
     """Open one of the database's locks (file_lock.py). Raise OperationalError if that is impossible."""
     return _open_lock_file(path_of(database_file.settings.run_path, database_file.path.name))
