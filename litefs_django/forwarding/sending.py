@@ -174,6 +174,7 @@ class Forwarder:
             return HttpResponse(status=409, headers={"fly-replay": f"instance={primary.name}"})
         assert primary.url is not None
         self.original.delivery = self.repeats.next_delivery(primary.name)
+        self.wait.yield_turn_if(partial(node.has_successor, primary.name))
         hop, outgoing = self._outgoing_request(primary, connect_timeout)
         began = time.monotonic()
         try:

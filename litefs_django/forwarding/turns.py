@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 
 TURNS = 4  # requests at once
@@ -27,6 +28,8 @@ class Turn:
         self.deadline = deadline
         self.is_retry = is_retry
         self.begun = Future[None]()
+        # Returns True once the attempt's node is no longer the primary. Connecting to a dead machine takes seconds.
+        self.is_in_vain: Callable[[], bool] = lambda: False
         with _lock:
             _queue[self] = None
         advance()
@@ -39,6 +42,10 @@ class Turn:
         advance()
 
 
+def is_queue_long() -> bool:
+    return len(_queue) > 4 * TURNS
+
+
 def has_queued_retries() -> bool:
     with _lock:
         return any(turn.is_retry for turn in _queue)
@@ -49,7 +56,7 @@ def advance() -> None:
     now = time.monotonic()
     with _lock:
         for turn, began in list(_running.items()):
-            if now > began + MAX_LENGTH:
+            if now > began + MAX_LENGTH or turn.is_in_vain():
                 del _running[turn]
         while _queue and len(_running) < TURNS:
             turn = _next_turn(now)

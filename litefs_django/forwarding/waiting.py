@@ -139,12 +139,17 @@ class Wait:
         self._end_turn()
         turn = turns.Turn(time.monotonic() + self.left, is_retry=is_retry)
         self._turn = turn
-        # A request beyond the limit must free its thread soon.
-        interval = GRACE if self._limit is None else MAX_PAUSE
         while not turn.begun.done():
             check(max(self.timeout, LONGEST_QUEUE))
+            # In a long queue, the others wake often enough. But a request beyond the limit must free its thread soon.
+            interval = GRACE if self._limit is None and turns.is_queue_long() else MAX_PAUSE
             yield WaitFor(turn.begun, interval)
             turns.advance()
+
+    def yield_turn_if(self, is_in_vain: Callable[[], bool]) -> None:
+        """Let the next request try as soon as this function returns True."""
+        if self._turn is not None:
+            self._turn.is_in_vain = is_in_vain
 
     def leave_queue(self) -> None:
         """Stop counting this request as waiting, because a node processes it. It keeps its turn."""

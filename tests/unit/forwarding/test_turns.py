@@ -6,12 +6,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, nullcontext
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from django.http import HttpRequest
 from django.test import RequestFactory
 
-from litefs_django import conf
+from litefs_django import conf, node
 from litefs_django.forwarding import function_calls, turns, waiting
 from litefs_django.forwarding.blocking_steps import Forward, ReadMount, Sleep, Step, WaitFor
 from litefs_django.forwarding.flow import handle
@@ -99,6 +100,17 @@ def test_hundreds_wait_and_go_on_a_few_at_a_time(begin: Begin, skip: Callable[[f
         assert sending(writes) == writes[number : number + TURNS]
         write.succeed()
     assert {write.status for write in writes} == {200}
+
+
+def test_attempts_to_reach_a_replaced_primary_keep_no_turn(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine is dead, so they end only after CONNECT_TIMEOUT."""
+    replaced: set[str] = set()
+    monkeypatch.setattr(node, "has_successor", replaced.__contains__)
+    writes = fail_all(begin, TURNS + 1)
+    assert sending(writes) == sending(writes) == writes[:TURNS]
+    assert writes[-1].step == WaitFor(ANY, waiting.MAX_PAUSE)
+    replaced.add("web2")
+    assert sending(writes) == writes
 
 
 @pytest.mark.parametrize("cause", ["stock worker", "setting"])
