@@ -61,7 +61,8 @@ def start_slow_copy(play: Round, ledgers: Ledgers) -> Node:
     def arriving() -> list[str]:
         return [database for database in sorted(ledgers.open) if any(node.data.glob(f"dbs/{database}/ltx/*.tmp"))]
 
-    cluster.wait_for(lambda: arriving() or node.is_ready(), f"{node.name} copies a database")
+    # The database of the files may come first, and take longer than any timeout.
+    cluster.wait_for(lambda: any(node.data.glob("dbs/*/ltx/*.tmp")) or node.is_ready(), "it copies a database")
     end = now() + _COPY_WATCHED
     while now() < end:
         for database in arriving():
