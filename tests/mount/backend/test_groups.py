@@ -169,9 +169,13 @@ def test_the_limits_of_a_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, limit: str, seconds: float, commits: int
 ) -> None:
     """On a busy machine, the group's thread waits for a core between two statements."""
-    run = GroupConnection.run
+
+    def run_late(*args: Any, run: Any = GroupConnection.run) -> Any:
+        time.sleep(0.06)
+        return run(*args)
+
     monkeypatch.setattr(group_queue, limit, seconds)
-    monkeypatch.setattr(GroupConnection, "run", lambda *args: (time.sleep(0.06), run(*args))[1])
+    monkeypatch.setattr(GroupConnection, "run", run_late)
     before = groups.txid()
     assert groups.run(*map(create, "abc")) == [None] * 3
     assert (groups.names(), groups.txid() - before) == ("abc", commits)
