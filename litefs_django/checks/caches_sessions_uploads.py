@@ -25,7 +25,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.base import check, cluster_settings, own_litefs_settings, valid_settings
 from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.checks.uses import cache_user
 
@@ -88,18 +88,22 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 def upload_warnings() -> Iterator[CheckMessage]:
     keys = _free_directory_names()
     entries: dict[str, str] = {}
+    can_share = own_litefs_settings() is None
     for name, storage in local_storages().items():
-        if is_shared(storage.location):
+        if can_share and is_shared(storage.location):
             continue
         backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
         path = os.path.abspath(storage.location)
         if path not in entries:
             entries[path] = f'"{next(keys)}": {json.dumps(path)}'
+        if can_share:
+            fix = f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"].'
+        else:
+            fix = "Let the nodes share the files: use DatabaseStorage (see 'Files' in the documentation), or a bucket."
         yield Warning(
             f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
-            hint=f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"]. If they '
-            'already do, silence "litefs_django.W006".',
+            hint=f'{fix} If they already do, silence "litefs_django.W006".',
             id="litefs_django.W006",
         )
 

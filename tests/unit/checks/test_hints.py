@@ -40,6 +40,17 @@ def test_the_hints_for_packages(settings: Settings, monkeypatch: pytest.MonkeyPa
     assert pasted["LITEFS"].items() >= TWO_NODES.items()
 
 
+def test_the_hint_for_uploads_on_an_own_litefs(settings: Settings, tmp_path: Path) -> None:
+    settings.MEDIA_ROOT = tmp_path
+    settings.STORAGES = {"default": {"BACKEND": DISK}}
+    # Shared directories need litefs_run.
+    settings.LITEFS = {"PRIMARY_URL": "http://{name}:8000", "SECRET": "s" * 50, "SHARED_DIRECTORIES": {"a": tmp_path}}
+    (warning,) = upload_warnings()
+    assert "use DatabaseStorage" in str(warning.hint)
+    settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    assert list(upload_warnings()) == []
+
+
 def test_the_hints_for_uploads_keep_the_shared_directories(settings: Settings, tmp_path: Path) -> None:
     shared = {"media": str(tmp_path / "old")}
     settings.LITEFS = TWO_NODES | {"SHARED_DIRECTORIES": shared, "SECRET": "s" * 50}
