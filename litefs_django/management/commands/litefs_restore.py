@@ -8,6 +8,7 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.management.backup_options import add_url_argument, find_file, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, format_size
@@ -60,8 +61,15 @@ class Command(LiteFSCommand):
         self.log(
             f"{output}: {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}"
             f"{place}; {size}. Its checksum is correct.\n"
-            f"To put it into the running cluster: manage.py litefs_import {shlex.join([name, str(output)])}"
+            f"{_next_step(name, file, output)}"
         )
+
+
+def _next_step(name: str, file: str, output: Path) -> str:
+    if file == DIRECTORIES_DATABASE.name:
+        # An import would replace all uploads, although most owners miss only a few.
+        return f"To get its files: manage.py litefs_files export DIRECTORY --from {shlex.quote(str(output))}"
+    return f"To put it into the running cluster: manage.py litefs_import {shlex.join([name, str(output)])}"
 
 
 def _check_output(output: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,6 +20,8 @@ from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
+from tests.support.machine import ROOT
+from tests.support.markdown import code_after
 from tests.support.node import Node
 from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
@@ -149,6 +153,33 @@ def test_the_backup_has_rows_and_files_of_one_moment(start_cluster: MakeCluster,
     assert node.tags() == ["a.txt"]
     assert {path.name: path.read_text() for path in node.media.iterdir()} == {"a.txt": "first"}
     assert (node.media / marker("b.txt")).exists(), "a new upload must not get the URL of a lost one"
+
+
+@pytest.mark.slow
+def test_the_manual_gets_one_upload_back(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "backup").mkdir()
+    url = f"file://{tmp_path}/backup"
+    (node,) = start_cluster(1, BACKUP=url, django={"PAGES": "all"}, **SITE).nodes
+    (node.media / "invoices").mkdir()
+    for name in ("17.pdf", "18.pdf"):
+        (node.media / "invoices" / name).write_text(name)
+    moment = int(time.time()) + 1
+    node.wait_for(lambda: time.time() > moment + 1, "the second has passed")
+    (node.media / "invoices/17.pdf").unlink()
+    (node.media / "invoices/18.pdf").write_text("newer")
+    wait_until_stored(node, NAME)
+
+    recipe = code_after((ROOT / "docs/howto/backups.md").read_text(), "from it to the site:")
+    for printed, used in {
+        "python manage.py": f"{sys.executable} {node.manage}",
+        "litefs_deploy manage ": "",
+        "s3://my-bucket/mysite": url,
+        "2026-12-24 17:59:30": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(moment)),
+    }.items():
+        recipe = recipe.replace(printed, used)
+    output = subprocess.check_output(["sh", "-ec", recipe], cwd=tmp_path, env=node.variables(), text=True)
+    assert "litefs_import" not in output, "that would replace all uploads"
+    assert {it.name: it.read_text() for it in node.media.glob("invoices/*")} == {"17.pdf": "17.pdf", "18.pdf": "newer"}
 
 
 @pytest.mark.exhaustive

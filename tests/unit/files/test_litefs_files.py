@@ -3,9 +3,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tarfile
 from datetime import timedelta
-from io import StringIO
+from io import BytesIO, StringIO
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from django.core.files.base import ContentFile
@@ -163,3 +166,44 @@ def test_import_of_a_real_media_root(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert {str(file): storage.open(str(file)).read() for file in MediaFile.objects.exclude(name=None)} == copied
     run("export", str(tmp_path / "copy"))
     assert {name: (tmp_path / "copy" / name).read_bytes() for name in copied} == copied
+
+
+def pipe_archive(monkeypatch: pytest.MonkeyPatch, name: str, kind: bytes = tarfile.REGTYPE, cut: int = 9999) -> None:
+    content = BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for member in (tarfile.TarInfo("./d/first"), tarfile.TarInfo(name)):
+            member.type = kind if member.name == name else tarfile.REGTYPE
+            member.size = 4 if member.isfile() else 0
+            archive.addfile(member, BytesIO(b"text"))
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=BytesIO(content.getvalue()[:cut])))
+
+
+def test_import_of_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+    pipe_archive(monkeypatch, "ä b")
+    assert run("import", "-") == "Copied 2 files. 0 were there before.\n"
+    assert storage.open("d/first").read() == storage.open("ä b").read() == b"text"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"name": "../a"},
+        {"name": "/a"},
+        {"name": "a", "kind": tarfile.SYMTYPE},
+        {"name": "a", "cut": 3 * tarfile.BLOCKSIZE + 2},
+        {"name": "a", "cut": 0},
+    ],
+)
+def test_a_bad_archive_imports_nothing(monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]) -> None:
+    pipe_archive(monkeypatch, **options)
+    with pytest.raises(CommandError, match="Cannot read the archive on the standard input"):
+        run("import", "-")
+    assert not MediaFile.objects.exists()
+
+
+def test_without_the_app_for_files(settings: Any) -> None:
+    settings.INSTALLED_APPS = ["litefs_django"]
+    with pytest.raises(CommandError, match="litefs_deploy manage litefs_files unused"):
+        run("--skip-checks", "unused")
+    with pytest.raises(CommandError, match="missing is not a file"):
+        run("--skip-checks", "export", "files", "--from=missing")

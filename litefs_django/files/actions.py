@@ -1,0 +1,182 @@
+"""The actions of `litefs_files` that work on the site's own uploads."""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+import posixpath
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import SuspiciousFileOperation
+from django.core.files.storage import FileSystemStorage, Storage, default_storage
+from django.core.management.base import CommandError, OutputWrapper
+from django.db import DataError, connections, router
+from django.db.models import FileField, Model
+from django.utils.timezone import now
+
+from litefs_django import conf
+from litefs_django.checks.caches_sessions_uploads import is_shared, media_prefixes, uploads_directory
+from litefs_django.db.evidence import confirmed_reads
+from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.files import thumbnails
+from litefs_django.files.directory_walk import walk
+from litefs_django.files.models import MediaFile
+from litefs_django.files.storage import DatabaseStorage
+from litefs_django.management.progress import InterruptibleProgress
+
+# A form may save its file long before the row that refers to it.
+_MIN_AGE = timedelta(days=1)
+
+
+class Actions:
+    """The methods raise CommandError."""
+
+    def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, verbosity: int) -> None:
+        self.stdout = stdout
+        self.stderr = stderr
+        self.verbosity = verbosity
+        self._shared = _shared_storage()
+
+    def import_files(self, directory: Path) -> None:
+        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), dict(walk(directory)))
+
+    def export_files(self, directory: Path) -> None:
+        target = FileSystemStorage(directory, allow_overwrite=True)
+        if self._shared is not None:
+            self._copy(self._shared, target, dict(walk(Path(self._shared.location))))
+        else:
+            files = MediaFile.objects.exclude(name=None).exclude(name__startswith=DELETED)
+            stored = files.order_by("name").values_list("name", flat=True)
+            self._copy(DatabaseStorage(), target, dict.fromkeys(map(str, stored)))
+
+    def find_unused(self, *, delete: bool, keep: Sequence[str]) -> None:
+        if self._shared is not None:
+            self._find_unused_on_disk(self._shared, delete, keep)
+        else:
+            with confirmed_reads([router.db_for_write(MediaFile)] if delete else []):
+                self._find_unused(delete, keep)
+
+    def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None]) -> None:
+        """Copy the files that the target does not have yet. `names` maps each to a known problem, or to None."""
+        copied = 0
+        failed = {}
+        written = [router.db_for_write(MediaFile)] if isinstance(target, DatabaseStorage) else []
+        try:
+            with confirmed_reads(written), InterruptibleProgress(self.stdout, self.verbosity) as progress:
+                for done, (name, problem) in enumerate(names.items()):
+                    progress.step("Copying", done, len(names))
+                    if problem is not None:
+                        failed[name] = problem
+                        continue
+                    try:
+                        was_copied = _copy_file(source, target, name)
+                        if was_copied:
+                            copied += 1
+                    except (OSError, DataError, SuspiciousFileOperation, UnicodeError) as error:
+                        failed[name] = str(error)
+        except KeyboardInterrupt:
+            raise CommandError(
+                f"Interrupted after {copied} files. Run the command again to continue.", returncode=130
+            ) from None
+        finally:
+            for name, problem in failed.items():
+                self.stderr.write(f"Cannot copy {name!r}: {problem}")
+        if self.verbosity > 0:
+            self.stdout.write(f"Copied {copied} files. {len(names) - copied - len(failed)} were there before.")
+        if failed:
+            raise CommandError(
+                f"{len(failed)} of {len(names)} files were not copied. Fix the errors above, and try again."
+            )
+
+    def _find_unused_on_disk(self, shared: FileSystemStorage, delete: bool, keep: Sequence[str]) -> None:
+        with confirmed_reads(conf.databases() if delete else []):
+            used = {posixpath.normpath(name) for name in _used_names() if name}
+        keep = [*keep, *thumbnails.patterns(), *(f"{glob.escape(prefix)}*" for prefix in media_prefixes())]
+        deleted = 0
+        for name, _ in walk(Path(shared.location)):
+            if name in used or any(fnmatchcase(name, pattern) for pattern in keep):
+                continue
+            # The time of the last change, because a copy keeps the time of its original.
+            if shared.get_created_time(name) < now() - _MIN_AGE:
+                if delete:
+                    shared.delete(name)
+                    deleted += 1
+                if self.verbosity > 0:
+                    self.stdout.write(name)
+        self._report_deleted(deleted)
+
+    def _find_unused(self, delete: bool, keep: Sequence[str]) -> None:
+        used = _used_names()
+        keep = [*keep, f"{DELETED}*", *thumbnails.patterns()]
+        deleted = 0
+        for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
+            name = file.name
+            if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
+                continue
+            if delete:
+                if name and isinstance(default_storage, DatabaseStorage):
+                    default_storage.delete(name)
+                else:
+                    file.delete()
+                deleted += 1
+            if self.verbosity > 0:
+                self.stdout.write(name or str(file))
+        self._report_deleted(deleted)
+
+    def _report_deleted(self, deleted: int) -> None:
+        if deleted and self.verbosity > 0:
+            self.stderr.write(f"Deleted these {deleted} files.", style_func=str)  # stdout has only names
+
+
+def _shared_storage() -> FileSystemStorage | None:
+    """Return a storage for MEDIA_ROOT if the uploads are there, and not in the database."""
+    if isinstance(default_storage, FileSystemStorage) and (
+        uploads_directory() or is_shared(settings.MEDIA_ROOT or "/")
+    ):
+        return FileSystemStorage(settings.MEDIA_ROOT)
+    return None
+
+
+def _used_names() -> set[str]:
+    columns = [
+        (model, field.name)
+        for model in apps.get_models(include_auto_created=True)
+        for field in model._meta.concrete_fields
+        if isinstance(field, FileField)
+    ]
+    return {
+        name
+        for model, column in [*columns, *thumbnails.name_columns()]
+        for alias in _databases_with(model)
+        for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
+    }
+
+
+def _copy_file(source: Storage, target: Storage, name: str) -> bool:
+    """Copy a file. Return False if the target has the same content. Raise OSError on failure."""
+    if target.exists(name) and _digest(target, name) == _digest(source, name):
+        return False
+    with source.open(name) as file:
+        # Not save(), which replaces backslashes: the rows refer to this name.
+        saved = target._save(name, file)  # type: ignore[attr-defined]
+    if saved not in (name, name.replace("\\", "/")):  # FileSystemStorage reports the name with slashes
+        target.delete(saved)
+        raise FileExistsError("a different file has this name. Rename this one, or call default_storage.delete().")
+    return True
+
+
+def _digest(storage: Storage, name: str) -> bytes:
+    with storage.open(name) as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def _databases_with(model: type[Model]) -> set[str]:
+    """Return the aliases of the databases that may have rows of this model: `using()` can save them in any."""
+    allowed = (each for each in connections.all() if router.allow_migrate_model(each.alias, model))
+    others = {each.alias for each in allowed if model._meta.db_table in each.introspection.table_names()}
+    return {router.db_for_read(model), *others}

@@ -1,0 +1,127 @@
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import SuspiciousFileOperation
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.utils._os import safe_join
+from django.utils.module_loading import import_string
+
+from litefs_django.management.base import command_errors
+
+
+class Command(BaseCommand):
+    help = "Copies files into the storage of uploads or out of it, and finds files that are no longer used."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
+        importing = actions.add_parser("import", help="Copy the files of a directory into the storage.")
+        importing.add_argument(
+            "directory",
+            nargs="?",
+            default=settings.MEDIA_ROOT,
+            metavar="DIRECTORY",
+            help="Default: MEDIA_ROOT. With -, read a tar archive from the standard input.",
+        )
+        exporting = actions.add_parser("export", help="Copy all files into a directory.")
+        exporting.add_argument("directory", metavar="DIRECTORY")
+        exporting.add_argument(
+            "--from",
+            dest="file",
+            type=Path,
+            metavar="FILE",
+            help="Extract all shared directories from this copy of litefs_directories.sqlite3 instead.",
+        )
+        unused = actions.add_parser(
+            "unused", help="List files that no FileField and no known thumbnail package refers to."
+        )
+        unused.add_argument("--delete", action="store_true", help="Delete them, and uploads that were interrupted.")
+        unused.add_argument(
+            "--keep",
+            action="append",
+            default=[],
+            metavar="PATTERN",
+            help="Ignore names that match PATTERN, for example 'editor/*'. You can repeat the option.",
+        )
+
+    def handle(self, *, action: str, verbosity: int, **options: Any) -> None:
+        if options.get("file"):
+            self._unpack(options["file"], Path(options["directory"]), verbosity)
+            return
+        if not apps.is_installed("litefs_django.files"):
+            raise CommandError(
+                f'`litefs_files {action}` needs "litefs_django.files" in INSTALLED_APPS. For a deployed site, run '
+                f"`litefs_deploy manage litefs_files {action}` instead."
+            )
+        actions = import_string("litefs_django.files.actions.Actions")(self.stdout, self.stderr, verbosity)
+        if action == "unused":
+            actions.find_unused(delete=options["delete"], keep=options["keep"])
+        elif action == "export":
+            actions.export_files(Path(options["directory"]))
+        else:
+            with _as_directory(options["directory"]) as directory:
+                actions.import_files(directory)
+
+    def _unpack(self, file: Path, directory: Path, verbosity: int) -> None:
+        from litefs_django.directories import copying, database  # needs Linux
+        from litefs_django.directories.store import Store
+
+        if not file.is_file():
+            raise CommandError(f"{file} is not a file. Create it with litefs_export or litefs_restore.")
+        if os.path.lexists(directory):
+            raise CommandError(f"{directory} already exists. Name a new directory.")
+        with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
+            names = copying.directory_names()
+            if not names:
+                raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
+            for name in names:
+                target = directory / quote(name, safe="")
+                count = copying.write_out(Store(name), target)
+                if verbosity > 0:
+                    self.stdout.write(f"Wrote {count} files into {target}.")
+
+
+@contextmanager
+def _as_directory(argument: str) -> Iterator[Path]:
+    if argument == "-":
+        with tempfile.TemporaryDirectory() as directory:
+            _extract_input(directory)
+            yield Path(directory)
+    elif not argument:
+        raise CommandError("MEDIA_ROOT is not set. Name the directory that contains the files.")
+    elif not Path(argument).is_dir():
+        raise CommandError(f"{str(argument)!r} is not a directory. Name the one that contains the files.")
+    else:
+        yield Path(argument)
+
+
+def _extract_input(directory: str) -> None:
+    """Do not use extractall(): before Python 3.11.4, it follows links out of the directory."""
+    try:
+        with tarfile.open(fileobj=sys.stdin.buffer, mode="r|*") as archive:
+            for member in archive:
+                if member.isdir():
+                    continue
+                content = archive.extractfile(member) if member.isfile() else None
+                if content is None:
+                    raise tarfile.TarError(f"{member.name!r} is a link, a pipe or a device")
+                path = Path(safe_join(directory, member.name))
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with path.open("wb") as file:
+                    shutil.copyfileobj(content, file)
+    except (tarfile.TarError, OSError, SuspiciousFileOperation) as error:
+        raise CommandError(
+            f"Cannot read the archive on the standard input: {error}. Nothing was copied. Create it with "
+            "`tar -C DIRECTORY -c NAME`."
+        ) from error
