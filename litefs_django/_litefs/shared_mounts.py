@@ -17,10 +17,11 @@ from litefs_django._litefs.system.mount_table import top_mount, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 
 SOURCE = "litefs_directory"  # in the mount table
-LIBRARY = "fuse3"  # for ctypes.util.find_library()
+# Files in RUN_PATH, whose mtime is a time.monotonic_ns(): of the last change, and of the first copy's last progress.
+_LAST_CHANGE = "directories_changed"
+COPYING = "directories_copying"
 
 _SEAL_OPTIONS = {b"ro", b"nosuid", b"nodev", b"noexec"}
-_LAST_CHANGE = "directories_changed"  # in RUN_PATH; its mtime is a time.monotonic_ns()
 _BACKLOG = "directories_backlog"  # in RUN_PATH; a symbolic link to a TXID, which all users can read in one call
 
 # The last probe that timed out, by process. Checks share it, because each would leave a blocked thread.
@@ -93,9 +94,9 @@ def set_writable(directory: str | int, *, is_writable: bool) -> None:
         os.chmod(directory, mode | stat.S_IWUSR if is_writable else mode & ~stat.S_IWUSR)
 
 
-def record_change(run_path: Path) -> None:
+def record_change(run_path: Path, name: str = _LAST_CHANGE) -> None:
     """Record that a process of this node has just changed a shared directory. Raise OSError."""
-    path = run_path / _LAST_CHANGE
+    path = run_path / name
     now = time.monotonic_ns()
     try:
         os.utime(path, ns=(now, now))
@@ -124,10 +125,10 @@ def backlog_txid(run_path: Path) -> int:
         return 0
 
 
-def has_changed_since(run_path: Path, moment: float) -> bool:
+def has_changed_since(run_path: Path, moment: float, name: str = _LAST_CHANGE) -> bool:
     """Return True if `record_change` was called after this time.monotonic()."""
     try:
-        changed = os.stat(f"{run_path}/{_LAST_CHANGE}").st_mtime
+        changed = os.stat(f"{run_path}/{name}").st_mtime
     except OSError:
         return False
     return moment <= changed <= time.monotonic()  # a later time is from before a reboot

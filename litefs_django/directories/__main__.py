@@ -10,7 +10,6 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.peers import applications
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 
@@ -20,7 +19,6 @@ def main(run_path: str, mounts: str) -> None:
     # The site's own settings and apps may use the directories, and need much memory.
     settings.configure(**json.loads(config.directory_settings), SECRET_KEY=secrets.token_hex(), USE_I18N=False)
     os.environ["PATH"] = config.search_path
-    os.environ["FUSE_LIBRARY_NAME"] = shared_mounts.LIBRARY  # mfusepy prefers libfuse 2
     sys.modules["prometheus_client"] = None  # type: ignore[assignment]  # its metrics are those of the site's processes
     if config.https_identity is not None:
         applications.issued_identity.append(config.https_identity)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import errno
+import secrets
 import stat
 import time
 from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.directories.database import CHUNK_SIZE
@@ -15,6 +17,14 @@ from litefs_django.directories.tree import Entry, Tree, as_error, split
 KEEP_REPLACED = 60  # so that running reads can finish
 _KEEP_UNFINISHED = 3600
 _SWEPT_CHUNKS = 32  # in one transaction
+
+
+class NewFile(NamedTuple):
+    path: str
+    size: int
+    mode: int
+    modified: int
+    mark: str
 
 
 class Changes(Tree):
@@ -50,6 +60,32 @@ class Changes(Tree):
         self._put(path, Entry(mode, size, modified, time.time_ns(), content), old)
         if mark:
             self.add_marks([mark])
+
+    def add_files(self, files: Sequence[Sequence[Any]]) -> None:
+        """Create each `NewFile` and its parents. `data` has their contents, one after the other."""
+        now = time.time_ns()
+        data = memoryview(self.data)
+        entries, chunks, marks = [], [], []
+        for file in map(NewFile._make, files):
+            content = secrets.token_hex(12)
+            entries.append((self.directory, *split(file.path), file.mode, file.size, file.modified, now, content))
+            for number, start in enumerate(range(0, file.size, CHUNK_SIZE)):
+                chunks.append((content, number, data[start : min(start + CHUNK_SIZE, file.size)]))
+            marks.append((self.directory, file.mark))
+            data = data[file.size :]
+        for parent in {parent for _, parent, *_ in entries}:
+            self._make_directories(parent)
+            self._touch_parent(f"{parent}/")
+        self.cursor.executemany("INSERT OR IGNORE INTO litefs_entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s)", entries)
+        if self.cursor.rowcount != len(entries):
+            raise as_error(errno.EEXIST)
+        self.cursor.executemany("INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)", chunks)
+        self.cursor.executemany("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", marks)
+
+    def _make_directories(self, path: str) -> None:
+        if self.find(path) is None:
+            self._make_directories(split(path)[0])
+            self.make_directory(path, 0o755)
 
     def make_directory(self, path: str, mode: int) -> None:
         if self.find(path) is not None:

@@ -6,18 +6,25 @@ import errno
 import hashlib
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
+from litefs_django import node
 from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.directories import database
+from litefs_django.directories.changes import NewFile
 from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error, split
 
 # These errors are not caused by a single file.
 _OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
+_BATCH_FILES = 500
+
+NOT_A_FILE = "it is a link, a pipe or a device"
+NOT_UTF8 = "its name is not UTF-8"
 
 
 @dataclass
@@ -29,25 +36,94 @@ class Brought:
     failures: dict[str, str] = field(default_factory=dict)
 
 
-def bring_along(store: Store, directory: str | Path) -> Brought:
+def bring_along(store: Store, directory: str | Path, report: Callable[[int, int], None] | None = None) -> Brought:
     """Copy each local file and empty directory once, so that one which the site deletes does not come back.
 
-    Replace nothing. Raise OSError if the cluster cannot save anything.
+    Replace nothing. Raise OSError if the cluster cannot save anything. `report` gets the entries so far, and all.
     """
     brought = Brought()
-    for name, path in _walk(str(directory), brought):
-        try:
-            if stat.S_ISDIR(os.lstat(path).st_mode):
-                _bring_directory(store, name)
-            else:
-                _bring_file(store, name, path, brought)
-        except UnicodeError:
-            brought.failures[name] = "its name is not UTF-8"
-        except OSError as error:
-            if error.errno in _OF_THE_CLUSTER:
-                raise
-            brought.failures[name] = str(error.strerror)
+    total = sum(1 for _ in _walk(str(directory), Brought()))
+    batch = _Batch(store, brought)
+    for done, (name, path) in enumerate(_walk(str(directory), brought)):
+        if report is not None:
+            report(done, total)
+        is_added = batch.add(name, path)
+        if not is_added:
+            _bring(store, name, path, brought)
+    batch.save()
     return brought
+
+
+class _Batch:
+    """Stores small files together, because a commit costs more than reading a hundred of them."""
+
+    def __init__(self, store: Store, brought: Brought) -> None:
+        self._store = store
+        self._brought = brought
+        self._files: dict[NewFile, tuple[str, bytes]] = {}  # with the local path and the content
+        self._size = 0
+        # Another node's primary may have an earlier version.
+        self._is_possible = not database.is_on_litefs() or node.is_primary()
+
+    def add(self, name: str, path: str) -> bool:
+        """Return False if this is not an ordinary small file."""
+        if not self._is_possible or _is_reserved(name):
+            return False
+        try:
+            status = os.lstat(path)
+            if not stat.S_ISREG(status.st_mode) or status.st_size > PART_SIZE:
+                return False
+            with open(path, "rb", buffering=0) as file:
+                content = file.read()
+            mark = _mark(name, hashlib.sha256(content).digest())
+        except (OSError, UnicodeError):  # `_bring` reports it
+            return False
+        new = NewFile(f"/{name}", len(content), status.st_mode | stat.S_IWUSR, status.st_mtime_ns, mark)
+        self._files[new] = (path, content)
+        self._size += new.size
+        if len(self._files) >= _BATCH_FILES or self._size >= PART_SIZE:
+            self.save()
+        return True
+
+    def save(self) -> None:
+        """Raise OSError if the cluster cannot save anything."""
+        files = self._files
+        self._files = {}
+        self._size = 0
+        marks = [mark for file in files for mark in (file.mark, marker(file.path[1:]))]
+        known = self._store.query(lambda tree: tree.find_marks(marks))
+        missing = [file for file in files if file.mark not in known]
+        has_used_name = any(marker(file.path[1:]) in known for file in missing)
+        if missing and not has_used_name:
+            try:
+                self._store.add_files(missing, b"".join(files[file][1] for file in missing))
+            except OSError as error:
+                if error.errno in _OF_THE_CLUSTER:
+                    raise
+            else:
+                self._brought.copied += [file.path[1:] for file in missing]
+                return
+        # Some name is taken, or has been. Each file then gets its own result.
+        for file in missing:
+            _bring(self._store, file.path[1:], files[file][0], self._brought)
+
+
+def _bring(store: Store, name: str, path: str, brought: Brought) -> None:
+    try:
+        if stat.S_ISDIR(os.lstat(path).st_mode):
+            _bring_directory(store, name)
+        else:
+            _bring_file(store, name, path, brought)
+    except UnicodeError:
+        brought.failures[name] = NOT_UTF8
+    except OSError as error:
+        if error.errno in _OF_THE_CLUSTER:
+            raise
+        brought.failures[name] = str(error.strerror)
+
+
+def _mark(name: str, digest: bytes) -> str:
+    return hashlib.sha256(name.encode() + digest).hexdigest()[:32]
 
 
 def fingerprint(directory: str) -> str:
@@ -70,11 +146,12 @@ def _walk(directory: str, brought: Brought) -> Iterator[tuple[str, str]]:
         brought.failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
 
     for parent, directories, files in os.walk(directory, onerror=record):
+        relative = os.path.relpath(parent, directory)
         if parent != directory and not directories and not files:
-            yield os.path.relpath(parent, directory), parent
+            yield relative, parent
         links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
         for name in sorted(files + links):
-            yield os.path.relpath(f"{parent}/{name}", directory), f"{parent}/{name}"
+            yield f"{relative}/{name}".removeprefix("./"), f"{parent}/{name}"
 
 
 def _bring_directory(store: Store, name: str) -> None:
@@ -88,11 +165,11 @@ def _bring_directory(store: Store, name: str) -> None:
 def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
-        brought.failures[name] = "it is a link, a pipe or a device"  # a link may lead to a secret
+        brought.failures[name] = NOT_A_FILE  # a link may lead to a secret
         return
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
-        mark = hashlib.sha256(name.encode() + digest).hexdigest()[:32]
+        mark = _mark(name, digest)
         if store.query(lambda tree: tree.has_mark(mark) or (tree.has_mark(marker(name)) and not tree.find(f"/{name}"))):
             return
         entry = Entry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
@@ -114,8 +191,12 @@ def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str
     store.save(f"/{name}", file.fileno(), entry, replaces, mark)
 
 
+def _is_reserved(name: str) -> bool:
+    return f"{name}/".startswith(DELETED)
+
+
 def _refuse_reserved(name: str) -> None:
-    if f"{name}/".startswith(DELETED):
+    if _is_reserved(name):
         raise as_error(errno.EPERM)
 
 

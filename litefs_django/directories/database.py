@@ -36,7 +36,7 @@ SCHEMA = (
 
 _OPTIONS = {"init_command": "PRAGMA cache_size = -400"}  # kB; Linux has the pages, too
 
-# libfuse's threads lose their Python state after each call, so a connection cannot belong to a thread.
+# There are far more threads than connections, so a connection cannot belong to a thread.
 _idle: list[Any] = []
 _file: list[Path] = []  # set by `plain_file`
 

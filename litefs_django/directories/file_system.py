@@ -1,330 +1,272 @@
-"""The calls that libfuse makes for a shared directory."""
+"""Answers Linux's requests for a shared directory. `fuse.py` lists the methods and their arguments."""
 
 from __future__ import annotations
 
 import errno
 import itertools
-import logging
 import os
 import stat
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
-
-import mfusepy
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from litefs_django import conf
 from litefs_django.db.handed_out.upload_names import DELETED, marker
-from litefs_django.directories import callers
-from litefs_django.directories.database import CHUNK_SIZE
-from litefs_django.directories.namespace import Namespace, is_within
-from litefs_django.directories.open_file import OpenFile
+from litefs_django.directories import fuse
+from litefs_django.directories.file import File
+from litefs_django.directories.fuse import Request
+from litefs_django.directories.handles import Handles
+from litefs_django.directories.inodes import Directory, Inode
+from litefs_django.directories.namespace import Namespace
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import NEW_ROOT, Entry, as_error, split
 
-logger = logging.getLogger("litefs_django.directories")
-
-_NAME_MAX = 255  # bytes
 _MARKS = f"/{DELETED}".removesuffix("/")  # a hidden directory with an empty file for each name that was used
 _MAX_REMOVERS = 1000
-_UTIME_NOW = (1 << 30) - 1
-_UTIME_OMIT = (1 << 30) - 2
-_SQLITE_HEADER = b"SQLite format 3\0"
-_SQLITE_FLAGS = os.O_RDWR | os.O_NOFOLLOW  # of a database (os_unix.c); mkstemp() adds O_EXCL
-_STATVFS = ("f_bsize", "f_frsize", "f_blocks", "f_bfree", "f_bavail", "f_files", "f_ffree", "f_favail")
+_RENAME_NOREPLACE = 1
+_MAX_TIME = 2**63 - 1  # nanoseconds, in the year 2262; the largest number that SQLite stores
 
 
-@dataclass
-class _Handle:
-    """One open() of a file. A child process, or a copy of the descriptor, shares it."""
+class FileSystem:
+    """The methods run in many threads. `handle` is the number that `open`, `create` or `open_directory` has chosen."""
 
-    file: OpenFile
-    flags: int
-    opener: int  # a thread
-    process: int  # of `opener`, if it may write
-    has_changed: bool  # True if the open() itself has created or truncated the file
-    writers: dict[int, int] = field(default_factory=dict)  # the process of each thread that has changed the file
-    used_at: float = 0.0
-
-
-class FileSystem(mfusepy.Operations):  # type: ignore[misc]
-    """libfuse calls these methods in many threads. A method that has a handle gets no path."""
-
-    use_ns = True
-
-    def __init__(self, store: Store, mount_path: Path, on_mounted: Callable[[], None]) -> None:
+    def __init__(self, store: Store) -> None:
+        self.names = Namespace(store)
         self._store = store
-        self._names = Namespace(store)
-        self._mount_path = mount_path
-        self._on_mounted = on_mounted
-        self._numbers = itertools.count(1)
-        self._handles: dict[int, _Handle] = {}
-        self._listed: dict[int, str] = {}  # the path of each open directory
+        self._inodes = self.names.inodes
+        self._handles = Handles()
+        self._listing_numbers = itertools.count(1)
+        self._listings: dict[int, list[tuple[str, int]]] = {}  # the names and modes of each open directory
         self._removers: dict[int, tuple[str, int]] = {}  # by thread: the mark of its last removal, and the time
+        self._reopening: set[int] = set()  # the threads whose last open() has found an outdated file
 
-    def init_with_config(self, connection: Any, config: Any) -> None:
-        # Other nodes change the files, so Linux must ask each time.
-        config.entry_timeout = config.attr_timeout = config.negative_timeout = 0
-        # Otherwise libfuse would rename an open file before it replaces it, and other nodes would see neither.
-        config.hard_remove = config.nullpath_ok = True
-        connection.enable_capability(mfusepy.FuseCapability.PARALLEL_DIROPS)
-        connection.disable_capability(mfusepy.FuseCapability.READDIRPLUS)
-        self._on_mounted()
+    def _inode(self, request: Request) -> Inode:
+        return self._inodes.get(request.inode)
+
+    def _path(self, request: Request, name: str) -> str:
+        return self.names.path_of(self._inode(request), name)
 
     # Names
 
-    def getattr(self, path: str | None, info: Any = None) -> dict[str, int]:
-        entry = self._use(info).file.entry if info else self._get(_checked(path))
-        return {
-            "st_mode": entry.mode,
-            "st_nlink": 1,
-            "st_uid": os.getuid(),
-            "st_gid": os.getgid(),
-            "st_size": entry.size,
-            "st_blksize": CHUNK_SIZE,
-            "st_blocks": (entry.size + 511) // 512,
-            "st_atime": entry.modified,
-            "st_mtime": entry.modified,
-            "st_ctime": entry.changed,
-        }
-
-    def _get(self, path: str) -> Entry:
-        if path == _MARKS:
-            return NEW_ROOT
-        entry = self._find_mark(path[1:]) if split(path)[0] == _MARKS else self._names.find(path, _thread())
-        if entry is None:
+    def look_up(self, request: Request, name: str) -> bytes:
+        path = self._path(request, name)
+        if _is_reserved(path):
+            inode = self._find_reserved(path, request.thread)
+        else:
+            inode = self.names.find(self._inode(request), name)
+        if inode is None:
             raise as_error(errno.ENOENT)
-        return entry
+        return fuse.as_name(inode.number, inode.entry)
 
-    def _find_mark(self, mark: str) -> Entry | None:
-        """If the mark is for the caller's last removal, the entry has that removal's time, for SharedStorage."""
-        path = f"/{mark}"
-        self._store.catch_up(path)
+    def _find_reserved(self, path: str, thread: int) -> Inode | None:
+        """If a mark is for the thread's last removal, its entry has that removal's time, for SharedStorage."""
+        if path == _MARKS:
+            with self._inodes.lock:
+                return self._inodes.assign(path, NEW_ROOT)
+        mark = path[1:]
+        self._store.catch_up_with_rows(path)
         if not self._store.query(lambda tree: tree.has_mark(mark), path):
             return None
-        own_mark, removed_at = self._removers.get(_thread(), ("", 0))
-        return Entry(stat.S_IFREG, 0, removed_at if own_mark == mark else 0, 0, None)
+        own_mark, removed_at = self._removers.get(thread, ("", 0))
+        with self._inodes.lock:
+            return self._inodes.add(None, Entry(stat.S_IFREG, 0, removed_at if own_mark == mark else 0, 0, None))
 
-    def _record_removal(self, path: str) -> None:
+    def _record_removal(self, path: str, thread: int) -> None:
         if len(self._removers) > _MAX_REMOVERS:
             self._removers.clear()
-        self._removers[_thread()] = (marker(path[1:]), time.time_ns())
+        self._removers[thread] = (marker(path[1:]), time.time_ns())
 
-    def access(self, path: str, wanted: int) -> None:
-        if wanted:
-            _check_access(self._get(_checked(path)), wanted)
+    def forget(self, request: Request, lookups: int) -> None:
+        with self._inodes.lock:
+            self._inodes.forget(request.inode, lookups)
 
-    def opendir(self, path: str) -> int:
-        number = next(self._numbers)
-        self._listed[number] = _checked(path)
-        return number
+    def forget_many(self, request: Request, data: memoryview) -> None:
+        with self._inodes.lock:
+            for number, lookups in fuse.parse_forgotten(data):
+                self._inodes.forget(number, lookups)
 
-    def readdir(self, path: None, number: int) -> list[tuple[str, int, int]]:
-        modes = {".": stat.S_IFDIR, "..": stat.S_IFDIR, **self._names.children(self._listed[number])}
-        return [(name, mode, 0) for name, mode in modes.items()]
+    def make_directory(self, request: Request, mode: int, name: str) -> bytes:
+        inode = self.names.make_directory(_checked_new(self._path(request, name)), stat.S_IMODE(mode))
+        return fuse.as_name(inode.number, inode.entry)
 
-    def releasedir(self, path: None, number: int) -> None:
-        del self._listed[number]
+    def remove_directory(self, request: Request, name: str) -> None:
+        self.names.remove_directory(self._path(request, name))
 
-    def mkdir(self, path: str, mode: int) -> None:
-        path = _checked_new(path)
-        self._store.change("make_directory", path, stat.S_IMODE(mode), paths=[path])
+    def remove_file(self, request: Request, name: str) -> None:
+        path = self._path(request, name)
+        self.names.remove_file(path)
+        self._record_removal(path, request.thread)
 
-    def rmdir(self, path: str) -> None:
-        self._names.remove_directory(path)
+    def rename(self, request: Request, new_parent: int, name: str, new_name: str) -> None:
+        old = self._path(request, name)
+        self.names.rename(old, _checked_new(self.names.path_of(self._inodes.get(new_parent), new_name)))
+        self._record_removal(old, request.thread)
 
-    def unlink(self, path: str) -> None:
-        self._names.remove_file(path)
-        self._record_removal(path)
+    def rename_with_flags(self, request: Request, new_parent: int, flags: int, name: str, new_name: str) -> None:
+        if flags & ~_RENAME_NOREPLACE:  # Linux itself checks this one
+            raise as_error(errno.EINVAL)
+        self.rename(request, new_parent, name, new_name)
 
-    def rename(self, old: str, new: str) -> None:
-        self._names.rename(old, _checked_new(new))
-        self._record_removal(old)
-        for number, path in self._listed.copy().items():
-            if is_within(path, old):
-                self._listed[number] = new + path.removeprefix(old)
+    def open_directory(self, request: Request) -> bytes:
+        return fuse.as_handle(next(self._listing_numbers))
 
-    def chmod(self, path: str, mode: int) -> None:
-        path = _checked(path)
-        if stat.S_IMODE(self._get(path).mode) != stat.S_IMODE(mode):  # Django sets the mode of each upload
-            self._names.set_attributes(path, permissions=stat.S_IMODE(mode))
+    def read_directory(self, request: Request, handle: int, first: int, size: int) -> bytes:
+        if not first or handle not in self._listings:
+            children = self.names.children(self._path(request, ""))
+            self._listings[handle] = [(".", stat.S_IFDIR), ("..", stat.S_IFDIR), *children.items()]
+        return fuse.as_listing(self._listings[handle], first, size)
 
-    def chown(self, path: str, user: int, group: int) -> None:
-        if user not in (-1, os.getuid()) or group not in (-1, os.getgid()):
+    def release_directory(self, request: Request, handle: int) -> None:
+        self._listings.pop(handle, None)
+
+    # Attributes
+
+    def get_attributes(self, request: Request) -> bytes:
+        inode = self._inode(request)
+        # A working directory and the root are used without a lookup.
+        if isinstance(inode, Directory) and inode.path is not None:
+            stored = self._store.find(inode.path)
+            if stored is not None and stored.is_directory:
+                inode.entry = stored
+        is_replaced = isinstance(inode, File) and self._inodes.at(inode.path or "") is not inode
+        return fuse.as_attributes(inode.number, inode.entry, links=0 if inode.path is None or is_replaced else 1)
+
+    def set_attributes(
+        self,
+        request: Request,
+        which: int,
+        handle: int,
+        size: int,
+        seconds: int,
+        nanoseconds: int,
+        mode: int,
+        user: int,
+        group: int,
+    ) -> bytes:
+        inode = self._inode(request)
+        if (which & fuse.SET_USER and user != os.getuid()) or (which & fuse.SET_GROUP and group != os.getgid()):
             raise as_error(errno.EPERM)
+        permissions = modified = None
+        if which & fuse.SET_MODE and mode != inode.entry.mode:  # Django sets the mode of each upload
+            permissions = stat.S_IMODE(mode)
+        if which & fuse.SET_SIZE and which & fuse.WITH_HANDLE:
+            self._handles[handle].truncate(request.thread, size)
+        elif which & fuse.SET_SIZE:
+            self._truncate(request, size)
+        elif which & fuse.SET_TIME:
+            modified = max(-_MAX_TIME, min(seconds * 10**9 + nanoseconds, _MAX_TIME))
+        if permissions is not None or modified is not None:
+            self.names.set_attributes(inode, permissions, modified)
+        return self.get_attributes(request)
 
-    def utimens(self, path: str | None, times: tuple[int, int] | None = None) -> None:
-        modified = times[1] if times else _UTIME_NOW
-        # Only ftruncate() passes no path, and it has set the time already.
-        if path is not None and modified != _UTIME_OMIT:
-            self._names.set_attributes(_checked(path), modified=time.time_ns() if modified == _UTIME_NOW else modified)
+    def _truncate(self, request: Request, size: int) -> None:
+        file = self._open(request, os.O_WRONLY)
+        try:
+            file.truncate(size)
+            file.save()
+        finally:
+            self.names.release(file)
 
-    def link(self, *arguments: object) -> None:
-        raise as_error(errno.EPERM)  # as on other file systems without links
+    def check_access(self, request: Request, wanted: int) -> None:
+        """All callers count as the owner, who is the user of litefs_run."""
+        entry = self._inode(request).entry
+        allowed = (entry.mode & stat.S_IRWXU) >> 6
+        if request.user == 0:
+            may_execute = entry.is_directory or entry.mode & 0o111
+            allowed = os.R_OK | os.W_OK | (os.X_OK if may_execute else 0)
+        if wanted & ~allowed:
+            raise as_error(errno.EACCES)
 
-    symlink = mknod = link
-
-    def statfs(self, path: str) -> dict[str, int]:
-        disk = os.statvfs(conf.get_settings().data_path)
-        return {"f_namemax": _NAME_MAX, **{name: getattr(disk, name) for name in _STATVFS}}
+    def describe_disk(self, request: Request) -> bytes:
+        return fuse.as_disk(os.statvfs(conf.get_settings().data_path))
 
     # Files
 
-    def create(self, path: str, mode: int, info: Any) -> None:
-        self._refuse_journal(_checked_new(path))
-        info.fh = self._open(path, info.flags, mode)
+    def create(self, request: Request, flags: int, mode: int, name: str) -> bytes:
+        file = self._create(request, flags, mode, name)
+        with self._released_after_error(file):
+            handle = self._handles.add(file, request.thread, flags, is_created=True)
+        return fuse.as_name(file.number, file.entry) + fuse.as_handle(handle.number)
 
-    def open(self, path: str, info: Any) -> None:
-        info.fh = self._open(path, info.flags)
-
-    def _open(self, path: str, flags: int, mode: int | None = None) -> int:
-        thread = _thread()
-        wanted = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK)
-        has_changed = bool(flags & os.O_TRUNC) or mode is not None
-        process = callers.process_of(thread) if wanted & os.W_OK or has_changed else -1
-        number = next(self._numbers)
-        file = self._names.open(path, thread, flags, mode)
+    def make_node(self, request: Request, mode: int, name: str) -> bytes:
+        if not stat.S_ISREG(mode):
+            raise as_error(errno.EPERM)  # as on other file systems without pipes and devices
+        file = self._create(request, os.O_EXCL, mode, name)
         try:
-            if mode is None:
-                _check_access(file.entry, wanted)
-            # The handle comes first. Without it, a late `release` of another would save the truncated file.
-            self._handles[number] = _Handle(file, flags, thread, process, has_changed)
-            if flags & os.O_TRUNC:
-                file.truncate(0)
-        except BaseException:
-            self._handles.pop(number, None)
-            self._names.release(file, thread)
-            raise
-        return number
-
-    def _use(self, info: Any) -> _Handle:
-        handle = self._handles[info.fh]
-        handle.file.check()
-        handle.used_at = time.monotonic()
-        return handle
-
-    def _use_for_writing(self, info: Any) -> _Handle:
-        handle = self._use(info)
-        thread = _thread()
-        if thread not in handle.writers:
-            handle.writers[thread] = handle.process if thread == handle.opener else callers.process_of(thread)
-        return handle
-
-    def read(self, path: None, size: int, offset: int, info: Any) -> bytes:
-        return self._use(info).file.read(offset, size)
-
-    def write(self, path: None, data: bytes, offset: int, info: Any) -> int:
-        handle = self._use_for_writing(info)
-        is_opened_by_sqlite = handle.flags & (_SQLITE_FLAGS | os.O_EXCL | os.O_TRUNC) == _SQLITE_FLAGS
-        if is_opened_by_sqlite and offset == 0 and data.startswith(_SQLITE_HEADER):
-            self._refuse_database(handle.file)
-        # Not the handle's flags: Linux writes a memory map through any handle, also one that appends.
-        handle.file.write(data, None if info.flags & os.O_APPEND else offset)
-        return len(data)
-
-    def truncate(self, path: str | None, size: int, info: Any = None) -> None:
-        if info:
-            self._use_for_writing(info).file.truncate(size)
-            return
-        handle = self._handles.pop(self._open(_checked(path), os.O_WRONLY))
-        try:
-            handle.file.truncate(size)
-            handle.file.save()
-        finally:
-            self._names.release(handle.file, handle.opener)
-
-    def fsync(self, path: None, is_only_data: int, info: Any) -> None:
-        self._use(info).file.save()
-
-    def flush(self, path: None, info: Any) -> None:
-        """Linux calls this for each close(), also of a copy of the descriptor that was never used."""
-        handle = self._handles[info.fh]
-        file = handle.file
-        if handle.process == -1:
-            # A read that was running when the old content was given up may have ended early.
-            if file.error and file.outdated_at is not None and handle.used_at > file.outdated_at:
-                file.check()
-            return
-        if not file.is_changed and not file.error:
-            return
-        thread = _thread()
-        process = handle.process if thread == handle.opener else callers.process_of(thread)
-        if process in handle.writers.values() or self._is_last_close(handle, thread, process):
-            if not handle.flags & os.O_APPEND and callers.was_killed(thread):
-                file.fail(errno.ECANCELED)
             file.save()
-
-    def _is_last_close(self, handle: _Handle, thread: int, process: int) -> bool:
-        """A shell opens a file, copies the descriptor, and closes the original before anything is written."""
-        if process != handle.process or not (handle.has_changed or handle.writers):
-            return False
-        handles = sum(each.file is handle.file and each.process == process for each in self._handles.copy().values())
-        return callers.count_writable(thread, f"{self._mount_path}{handle.file.path}") < handles
-
-    def release(self, path: None, info: Any) -> None:
-        handle = self._handles.pop(info.fh)
-        file = handle.file
-        try:
-            # A memory map can be written after the last close().
-            if handle.process != -1 and file.is_changed and not file.error and self._is_last_writer(file):
-                file.save()
-        except OSError as error:
-            logger.error("%r was not saved: %s", file.path, error.strerror)
         finally:
-            self._names.release(file, handle.opener)
+            self.names.release(file)
+        return fuse.as_name(file.number, file.entry)
 
-    def _is_last_writer(self, file: OpenFile) -> bool:
-        return not any(each.file is file and each.process != -1 for each in self._handles.copy().values())
+    def _create(self, request: Request, flags: int, mode: int, name: str) -> File:
+        self._reopening.discard(request.thread)
+        self._handles.refuse_journal(_checked_new(self._path(request, name)))
+        return self.names.create(self._inode(request), name, flags, mode)
 
-    def _refuse_journal(self, path: str) -> None:
-        database, _, suffix = path.rpartition("-")
-        if suffix in ("journal", "wal", "shm"):
-            for handle in self._handles.copy().values():
-                if handle.file.path == database and handle.flags & os.O_NOFOLLOW:
-                    self._refuse_database(handle.file)
+    def open(self, request: Request, flags: int) -> bytes:
+        file = self._open(request, flags)
+        with self._released_after_error(file):
+            handle = self._handles.add(file, request.thread, flags)
+        return fuse.as_handle(handle.number, needs_flush=handle.process is not None)
 
-    def _refuse_database(self, file: OpenFile) -> None:
-        logger.error(
-            "SQLite cannot write to %r, because the nodes share only whole files, and no locks. Add the database to "
-            "DATABASES, with the ENGINE %s.",
-            f"{self._mount_path}{file.path}",
-            conf.ENGINE,
-        )
-        file.fail(errno.EPERM)
-        file.check()
+    def _open(self, request: Request, flags: int) -> File:
+        file = self._inode(request)
+        assert isinstance(file, File)
+        wanted = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK)
+        if flags & os.O_TRUNC:
+            wanted |= os.W_OK
+        if wanted & os.W_OK:
+            self._require_newest(file, request.thread)
+        self.check_access(request, wanted)
+        self.names.open(file)
+        return file
+
+    def _require_newest(self, file: File, thread: int) -> None:
+        """After ESTALE, Linux looks up the name again, but only once. So the second attempt must not fail."""
+        if thread in self._reopening:
+            self._reopening.discard(thread)
+            return
+        if file.path is not None:
+            self._store.catch_up(file.path)
+        if not self.names.is_newest(file):
+            self._reopening.add(thread)
+            raise as_error(errno.ESTALE)
+
+    @contextmanager
+    def _released_after_error(self, file: File) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self.names.release(file)
+            raise
+
+    def read(self, request: Request, handle: int, offset: int, size: int) -> bytes:
+        return self._handles[handle].file.read(offset, size)
+
+    def write(self, request: Request, handle: int, offset: int, flags: int, data: memoryview) -> bytes:
+        # Not the handle's flags: Linux writes a memory map through any handle, also one that appends.
+        self._handles[handle].write(request.thread, data, None if flags & os.O_APPEND else offset)
+        return fuse.as_written(len(data))
+
+    def sync(self, request: Request, handle: int) -> None:
+        self._handles[handle].file.save()
+
+    def flush(self, request: Request, handle: int) -> None:
+        self._handles.flush(self._handles[handle], request.thread)
+
+    def release(self, request: Request, handle: int) -> None:
+        ended = self._handles[handle]
+        try:
+            self._handles.remove(ended)
+        finally:
+            self.names.release(ended.file)
 
 
-def _thread() -> int:
-    return int(mfusepy.fuse_get_context()[2])
-
-
-def _checked(path: str | None) -> str:
-    """Return the path as `Tree` spells it. Raise OSError if no file can have it."""
-    if path is None:  # the file is removed
-        raise as_error(errno.ENOENT)
-    name = split(path)[1]
-    if len(os.fsencode(name)) > _NAME_MAX:
-        raise as_error(errno.ENAMETOOLONG)
-    try:
-        name.encode()
-    except UnicodeEncodeError:
-        raise as_error(errno.EILSEQ) from None
-    return path.removesuffix("/")
+def _is_reserved(path: str) -> bool:
+    return _MARKS in (path, split(path)[0])
 
 
 def _checked_new(path: str) -> str:
-    if _MARKS in (path, split(path)[0]):
+    if _is_reserved(path):
         raise as_error(errno.EPERM)
-    return _checked(path)
-
-
-def _check_access(entry: Entry, wanted: int) -> None:
-    """All callers count as the owner, who is the user of litefs_run."""
-    allowed = (entry.mode & stat.S_IRWXU) >> 6
-    if mfusepy.fuse_get_context()[0] == 0:
-        may_execute = entry.is_directory or entry.mode & 0o111
-        allowed = os.R_OK | os.W_OK | (os.X_OK if may_execute else 0)
-    if wanted & ~allowed:
-        raise as_error(errno.EACCES)
+    return path

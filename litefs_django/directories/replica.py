@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from typing import NamedTuple
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
@@ -30,6 +31,10 @@ _ASK_INTERVAL = 1.0  # after the primary's server has not answered
 _ANSWER_TIMEOUT = 1.0
 _CATCH_UP_TIMEOUT = 5.0
 _PAUSE_AFTER_TIMEOUT = 10.0
+
+# An answer of the primary serves for this many times as long as it took, which bounds the share of asking.
+_REUSE_FACTOR = 10
+_MAX_REUSE = 3.0  # seconds
 
 _MAX_KEYS = 1000  # visitors can ask for any number of missing names
 
@@ -85,6 +90,35 @@ class _Timeouts:
     last = (-math.inf, "")
 
 
+class _Answer(NamedTuple):
+    """The primary's TXID of each database, which may be used until `expires` in this `timeline`."""
+
+    txids: dict[str, int]
+    timeline: object
+    expires: float
+
+
+class _Answers:
+    last = _Answer({}, None, -math.inf)
+
+
+def is_ahead_of_rows() -> bool:
+    """Return True if the primary's last answer shows that this node has each file that its rows can name.
+
+    A file is saved before its row. So that holds if this node has all files of that moment, and no later row.
+    """
+    answer = _Answers.last
+    if time.monotonic() > answer.expires or answer.timeline != _timeline() or node.waiting_since() is not None:
+        return False
+    if _own_txid() < answer.txids.get(NAME, 0):
+        return False
+    return all(_own_txid(name) <= txid for name, txid in answer.txids.items() if name != NAME)
+
+
+def _timeline() -> object:
+    return node.timeline(), node.primary()
+
+
 def catch_up(key: str) -> bool:
     """Let this node show what the primary has now for this key. Return True if that may have changed anything."""
     primary = node.primary()
@@ -94,11 +128,22 @@ def catch_up(key: str) -> bool:
     if silent == primary.name and time.monotonic() < given_up_at + _PAUSE_AFTER_TIMEOUT:
         return False
     with suppress(LiteFSApiError):  # reads must work without a primary
-        position = _peers().client(primary.name, _ANSWER_TIMEOUT).positions().get(NAME)
-        if position is None or show(position.txid, [key], _CATCH_UP_TIMEOUT):
+        txid = _ask(primary.name).txids.get(NAME)
+        if txid is None or show(txid, [key], _CATCH_UP_TIMEOUT):
             return True
     _Timeouts.last = (time.monotonic(), primary.name)
     return True
+
+
+def _ask(primary: str) -> _Answer:
+    """Raise LiteFSApiError."""
+    timeline = _timeline()
+    began = time.monotonic()
+    positions = _peers().client(primary, _ANSWER_TIMEOUT).positions()
+    now = time.monotonic()
+    txids = {name: position.txid for name, position in positions.items()}
+    answer = _Answers.last = _Answer(txids, timeline, now + min(_REUSE_FACTOR * (now - began), _MAX_REUSE))
+    return answer
 
 
 def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
@@ -123,10 +168,10 @@ def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
     return True
 
 
-def _own_txid() -> int:
+def _own_txid(name: str = NAME) -> int:
     settings = conf.get_settings()
     try:
-        position = LiteFSMount(settings.mount_path, settings.run_path).position(NAME)
+        position = LiteFSMount(settings.mount_path, settings.run_path).position(name)
     except MountError:  # LiteFS restarts
         return 0
     return 0 if position is None else position.txid

@@ -18,6 +18,7 @@ from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import MountError
 from litefs_django.directories import calls, database, replica
+from litefs_django.directories.changes import NewFile
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.primary_tree import NoAnswer, PrimaryTree
 from litefs_django.directories.tree import Entry, Tree, as_error
@@ -48,6 +49,10 @@ class Store:
     def catch_up(self, path: str) -> bool:
         """Show what the primary has now at and below this path. Return True if that may have changed anything."""
         return self._catch_up(self._key(path))
+
+    def catch_up_with_rows(self, path: str) -> bool:
+        """Do the same, unless a recent call has shown that no row on this node can name a newer file."""
+        return database.is_on_litefs() and not replica.is_ahead_of_rows() and self.catch_up(path)
 
     def _catch_up(self, key: str) -> bool:
         return database.is_on_litefs() and replica.catch_up(key)
@@ -142,6 +147,11 @@ class Store:
             raise
         self._announce(outcome, [path])
         return entry._replace(content=content)
+
+    def add_files(self, files: Sequence[NewFile], data: bytes) -> None:
+        """Call `Changes.add_files`, which the primary lacks if it has format 7."""
+        outcome = self._call("add_files", [files], lambda: data)
+        self._announce(outcome, [file.path for file in files])
 
     def sweep(self) -> None:
         self._call("sweep", [])

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from litefs_django.db import direct_read
@@ -94,6 +95,13 @@ class Tree:
         if len(chunks) != last - first + 1:
             raise as_error(errno.ESTALE)
         return chunks
+
+    def is_unlinked(self, content: str) -> bool:
+        return bool(self.rows("SELECT 1 FROM litefs_unlinked WHERE content = %s", content))
+
+    def find_marks(self, marks: Sequence[str]) -> set[str]:
+        sql = "SELECT mark FROM litefs_marks WHERE directory = %s AND mark IN (SELECT value FROM json_each(%s))"
+        return {mark for (mark,) in self.rows(sql, self.directory, json.dumps(marks))}
 
     def has_mark(self, mark: str) -> bool:
         return bool(self.rows("SELECT 1 FROM litefs_marks WHERE directory = %s AND mark = %s", self.directory, mark))

@@ -15,8 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.local_cluster import Local
-from tests.support.machine import libfuse_problem, wait_until
-from tests.support.requirements import require
+from tests.support.machine import wait_until
 from tests.unit.deploy.checkout import Checkout
 from tests.unit.deploy.oracle import Oracle
 
@@ -85,7 +84,6 @@ def is_running(pid: str) -> bool:
 
 @pytest.mark.parametrize("server", ["wsgi", pytest.param("asgi", marks=pytest.mark.exhaustive)])
 def test_a_project_with_its_data(local: Local, server: str) -> None:
-    require(libfuse_problem())
     local.checkout.add(SITE)
     wsgi = local.checkout.path / "shop/wsgi.py"
     wsgi.write_text(wsgi.read_text().replace("environ.setdefault", "environ.__setitem__"))  # forces the real database
@@ -168,7 +166,6 @@ WITH_FILES = {
 
 @pytest.mark.exhaustive
 def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> None:
-    require(libfuse_problem())
     with ExitStack() as stack:
         oracle = Oracle(local.checkout, stack)
         oracle.add_writes(uses_network=False)

@@ -33,7 +33,7 @@ from tests.faults.soaking.planned_round import PlannedRound
 from tests.faults.soaking.plans import OPTIONAL, draw_plans
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
-from tests.support.machine import aborting_mounts_every, fuse_problem, libfuse_problem
+from tests.support.machine import aborting_mounts_every, fuse_problem
 from tests.support.network import network_problem
 from tests.support.node import Node
 from tests.support.traffic import SENT_AGAIN
@@ -202,7 +202,7 @@ def main() -> int | str:
     parser.add_argument("--without", nargs="+", default=[], choices=OPTIONAL, help="leave these out of all rounds")
     parser.add_argument("--output", type=Path, default=Path("build"), help="the directory for the history and logs")
     options = parser.parse_args()
-    if problem := fuse_problem() or libfuse_problem() or network_problem() or disk_problem():
+    if problem := fuse_problem() or network_problem() or disk_problem():
         return problem
     isolate()
     if options.asgi is None:

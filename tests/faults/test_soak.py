@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.disks import disk_problem
-from tests.support.machine import ROOT, fuse_problem, libfuse_problem
+from tests.support.machine import ROOT, fuse_problem
 from tests.support.network import network_problem
 from tests.support.requirements import require
 
@@ -47,7 +47,7 @@ def test_a_power_cut_loses_only_unsynced_data(tmp_path: Path) -> None:
     ],
 )
 def test_seeded_round(tmp_path: Path, number: int, steps: list[str]) -> None:
-    require(fuse_problem() or libfuse_problem() or network_problem() or disk_problem())
+    require(fuse_problem() or network_problem() or disk_problem())
     options = ["--seed=2604", f"--first={number}", "--rounds=1", "--no-asgi", f"--output={tmp_path}"]
     command = [sys.executable, "-m", "tests.faults.soak", *options]
     done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)

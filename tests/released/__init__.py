@@ -26,7 +26,7 @@ NEWEST_REFUSED = FIFTH
 OLDEST_ACCEPTED = SIXTH
 
 # Some releases need these, and this version does not.
-FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"',)
+FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"', "mfusepy~=3.2.0")
 
 # The first release needs system calls that conda-forge's Python lacks.
 _SYSTEM_CALLS = """

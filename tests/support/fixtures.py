@@ -16,7 +16,6 @@ from litefs_django._litefs.replication import unreplicated
 from tests.support.clock import clock_problem
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
-from tests.support.machine import libfuse_problem
 from tests.support.network import network_problem
 from tests.support.node import DATABASE, Node
 from tests.support.requirements import require
@@ -50,7 +49,6 @@ def _new_cluster(directory: Path, count: int, options: dict[str, Any]) -> Cluste
         "network": network_problem,
         "disks": disk_problem,
         "clocks": clock_problem,
-        "shares_media": libfuse_problem,
     }
     for option, find_problem in needs.items():
         if options.get(option):

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from ctypes.util import find_library
 from functools import cache
 from itertools import cycle
 from pathlib import Path
@@ -50,11 +49,6 @@ def fuse_problem() -> str | None:
         return _mount_problem(descriptor)
     finally:
         os.close(descriptor)
-
-
-@cache
-def libfuse_problem() -> str | None:
-    return None if find_library("fuse3") else "libfuse 3 is not installed"
 
 
 def _mount_problem(descriptor: int) -> str | None:

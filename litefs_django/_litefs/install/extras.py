@@ -18,7 +18,6 @@ REQUIREMENTS = {
     "gunicorn": "gunicorn>=21.2",
     "lexicon": "dns-lexicon~=3.25.2",
     "lz4": "lz4>=4.3",
-    "mfusepy": "mfusepy~=3.2.0",
     "obstore": "obstore>=0.12",
     "prometheus_client": "prometheus-client>=0.20",
     "pysyncobj": "pysyncobj==0.3.17",

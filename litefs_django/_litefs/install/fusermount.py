@@ -3,8 +3,9 @@
     fusermount3 -o OPTIONS -- DIRECTORY   mount, and send the /dev/fuse descriptor over the socket $_FUSE_COMMFD
     fusermount3 -u [-z] DIRECTORY         unmount; with -z even while files are open
 
-LiteFS uses nothing else (bazil.org/fuse, mount_linux.go and unmount_linux.go). On failure, print the reason and exit
-with 1. This module imports only the standard library, because it runs without site-packages to start faster.
+LiteFS uses nothing else (bazil.org/fuse, mount_linux.go and unmount_linux.go), nor do the shared directories. On
+failure, print the reason and exit with 1. This module imports only the standard library, because it runs without
+site-packages to start faster.
 """
 
 from __future__ import annotations

@@ -19,11 +19,12 @@ _EXIT_TIMEOUT = 2.0  # seconds for a LiteFS that was just killed to exit
 _ANSWER_TIMEOUT = 0.5  # seconds after which a silent mount counts as served
 
 # For each setting: a file that exists only in directories that litefs_run uses, and the files that may exist before it.
-# They come from LiteFS v0.5.14 (store.go), litefs_import, the lease process, alerts, launch.py, file locks, and mkfs.
+# They come from LiteFS v0.5.14 (store.go), litefs_import, the lease process, alerts, launch.py, file locks, mkfs,
+# and the shared directories.
 _FILES = {
     "DATA_PATH": (
         "dbs",
-        re.compile(r"\.?alerts\.json.*|bin|clusterid|damaged|replaced|raft|tmp|unreplicated|lost\+found"),
+        re.compile(r"\.?alerts\.json.*|bin|brought-\w+|clusterid|damaged|replaced|raft|tmp|unreplicated|lost\+found"),
     ),
     "RUN_PATH": (
         "node.json",

@@ -21,7 +21,6 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import build, requirements
 from litefs_django._litefs.install.extras import missing_packages, pip_command
-from litefs_django._litefs.start.shared_directories import check_libraries
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import copy_database, local_databases
@@ -90,7 +89,6 @@ class Launcher:
         """Return the primary. Also print the findings after a failure, which they may explain."""
         if site.shared:
             site.check_shared()
-            check_libraries()
         if site.deployment_error:
             self._console.note(f"Warning: the nodes ignore {layout.SETTINGS_FILE}. {site.deployment_error}")
         if site.online_reason:

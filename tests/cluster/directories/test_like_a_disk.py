@@ -6,6 +6,8 @@ import mmap
 import os
 import shutil
 import stat
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -42,6 +44,7 @@ class Place:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.maps: dict[int, mmap.mmap] = {}
         self.storage = FileSystemStorage(root)
         self.files: dict[int, IO[bytes]] = {}
 
@@ -90,7 +93,49 @@ class Place:
         if slot in self.files:
             os.fsync(self.files[slot].fileno())
 
+    def describe_open(self, slot: int) -> object:
+        status = os.fstat(self.files[slot].fileno()) if slot in self.files else None
+        return status and (status.st_size, status.st_mode)
+
+    def send(self, slot: int) -> bytes | None:
+        if slot not in self.files:
+            return None
+        with tempfile.TemporaryFile() as target:
+            while os.sendfile(target.fileno(), self.files[slot].fileno(), target.tell(), CHUNK_SIZE):
+                pass
+            target.seek(0)
+            return target.read()
+
+    def write_through_copy(self, slot: int, content: bytes) -> None:
+        if slot in self.files:
+            with open(os.dup(self.files[slot].fileno()), "wb", buffering=0) as copy:
+                copy.write(content)
+
+    def hold(self, slot: int, name: str) -> None:
+        """Open a file for reading, and map it without reading it."""
+        self.open(slot, name, "rb")
+        self.maps[slot] = mmap.mmap(self.files[slot].fileno(), 0, access=mmap.ACCESS_READ)
+
+    def read_map(self, slot: int) -> bytes | None:
+        return self.maps[slot][:] if slot in self.maps else None
+
+    def replace(self, name: str, mode: str, content: bytes) -> None:
+        """Write a file without changing it for its readers, as a write on another node does."""
+        with tempfile.TemporaryDirectory(dir=self.root) as directory:
+            new = Path(directory, "new")
+            if (self.root / name).exists():
+                shutil.copy(self.root / name, new)
+            with new.open(mode) as file:
+                file.write(content)
+            new.replace(self.root / name)
+
+    def kill_writer(self, name: str, mode: str) -> None:
+        code = "import os, sys; f = open(*sys.argv[1:], 0); f.write(b'half'); os.kill(os.getpid(), 9)"
+        subprocess.run([sys.executable, "-IS", "-c", code, self.root / name, mode], check=False)
+
     def close(self, slot: int) -> None:
+        if slot in self.maps:
+            self.maps.pop(slot).close()
         if slot in self.files:
             self.files.pop(slot).close()
 
@@ -113,7 +158,22 @@ calls = st.one_of(
     call("open", slots, names, modes),
     call("use", slots, st.just("write"), contents),
     call("use", slots, st.sampled_from(["read", "seek", "truncate"]), sizes),
-    st.tuples(st.sampled_from(["sync", "close"]), slots),
+    call("write_through_copy", slots, contents),
+    st.tuples(st.sampled_from(["sync", "close", "send", "describe_open"]), slots),
+)
+
+few_names = st.sampled_from(["a", "b"])
+reading_calls = st.one_of(
+    call("hold", slots, few_names),
+    call("use", slots, st.just("read"), sizes),
+    st.tuples(st.sampled_from(["send", "read_map", "describe_open"]), slots),
+    st.tuples(st.sampled_from(["read", "map", "describe"]), few_names),
+)
+changing_calls = st.one_of(
+    call("write", few_names, st.sampled_from(["wb", "ab"]), contents),
+    call("with_path", st.just(os.remove), few_names),
+    call("with_paths", st.just(os.replace), few_names, few_names),
+    call("kill_writer", few_names, st.sampled_from(["wb", "ab"])),
 )
 
 
@@ -161,5 +221,50 @@ def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) 
         nodes.wait_equal(NAME)
         assert content_of(other.media / shared.root.name) == content_of(local.root)
         shutil.rmtree(local.root)
+
+    compare()
+
+
+def on_a_disk(step: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the call that has the effect of another node's: the manual's list of differences."""
+    match step:
+        case ("write", *arguments):
+            return ("replace", *arguments)
+        case ("kill_writer", name, "ab"):
+            return ("replace", name, "ab", b"half")
+        case ("kill_writer", name, _):
+            return ("describe", name)
+    return step
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("examples", [5, exhaustive(150)])
+def test_files_stay_open_while_another_node_changes_them(nodes: Cluster, tmp_path: Path, examples: int) -> None:
+    @settings(
+        max_examples=examples,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    @given(st.lists(st.tuples(changing_calls, st.lists(reading_calls, min_size=2, max_size=5)), min_size=3, max_size=6))
+    def compare(program: list[tuple[tuple[Any, ...], list[tuple[Any, ...]]]]) -> None:
+        local, shared = places = [Place(Path(tempfile.mkdtemp(dir=it))) for it in (tmp_path, nodes.replica.media)]
+        other = Place(nodes.primary.media / shared.root.name)
+        try:
+            for place in places:
+                for slot, name in enumerate("ab"):
+                    place.write(name, "wb", name.encode() * 2 * CHUNK_SIZE)
+                    place.hold(slot, name)
+            for change, steps in program:
+                outcome(other, *change)
+                outcome(local, *on_a_disk(change))
+                nodes.wait_equal(NAME)
+                for step in [("read", "a"), ("read", "b"), *steps]:
+                    assert outcome(shared, *step) == outcome(local, *step), (change[:3], step)
+        finally:
+            for place in places:
+                for slot in list(place.files):
+                    place.close(slot)
 
     compare()

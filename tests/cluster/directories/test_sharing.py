@@ -146,6 +146,7 @@ def test_only_the_close_of_a_writer_saves(nodes: Cluster) -> None:
         os.close(os.dup(file.fileno()))  # as a shell does for a redirection
         assert seen(nodes, "a").count(b"old") == 2
         file.write(b"ne")
+        os.close(os.dup(file.fileno()))  # as NumPy does after it has written
         subprocess.run(["true"], pass_fds=[file.fileno()], check=True)
         assert seen(nodes, "a").count(b"old") == 2
         subprocess.run(["printf", "w"], stdout=file, check=True)
@@ -266,16 +267,27 @@ def test_the_second_of_two_conflicting_writers_gets_an_error(nodes: Cluster, mod
     assert seen(nodes, "a") == [b"1"] * 3
 
 
-@pytest.mark.exhaustive
-def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
-    (nodes.primary.media / "a").write_text("old content")
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["this node", "another node"])
+@pytest.mark.parametrize("change", ["replace", "delete"])
+def test_an_open_file_keeps_its_content(nodes: Cluster, tmp_path: Path, where: str, change: str) -> None:
+    old, new = os.urandom(300_000), os.urandom(400_000)
     path = nodes.replica.media / "a"
-    with path.open("rb", buffering=0) as file:
-        assert file.read(3) == b"old"
-        (nodes.primary.media / "a").write_text("new")
-        assert seen(nodes, "a") == [b"new"] * 3
-        with raises_errno(errno.ESTALE):
-            file.read()
+    changed = path if where == "this node" else nodes.primary.media / "a"
+    path.write_bytes(old)
+    with path.open("rb", buffering=0) as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as memory:
+        if change == "replace":
+            changed.with_name("b").write_bytes(new)
+            changed.with_name("b").replace(changed)
+        else:
+            changed.unlink()
+        # These reads fill Linux's cache for the path.
+        assert seen(nodes, "a") == [new if change == "replace" else None] * 3
+        with (tmp_path / "sent").open("wb") as sent:
+            assert os.sendfile(sent.fileno(), file.fileno(), 0, len(new)) == len(old)
+        status = os.fstat(file.fileno())
+        assert (status.st_size, status.st_nlink) == (len(old), 0)
+        assert (tmp_path / "sent").read_bytes() == memory[:] == file.read() == old
 
 
 @pytest.mark.exhaustive
@@ -294,7 +306,7 @@ def test_a_file_past_the_limit(nodes: Cluster) -> None:
 def test_a_database_is_refused(nodes: Cluster, journal: str) -> None:
     with closing(sqlite3.connect(nodes.replica.media / "a.sqlite3")) as database, pytest.raises(sqlite3.Error):
         database.executescript(f"PRAGMA journal_mode = {journal}; CREATE TABLE t (a)")
-    nodes.replica.wait_for_line("a.sqlite3', because the nodes share only whole files")
+    nodes.replica.wait_for_line("a.sqlite3' was not saved: SQLite cannot write to it")
     assert list(nodes.replica.media.iterdir()) == []
 
 

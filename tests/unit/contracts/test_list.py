@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machine import ROOT, libfuse_problem
-from tests.support.requirements import require
+from tests.support.machine import ROOT
 from tests.unit.contracts import COVERED
 from tests.unit.contracts.search import Module, patches, private_names
 
@@ -66,7 +65,6 @@ def unlisted(module: Module, package: list[Module]) -> list[str]:
 
 @pytest.mark.slow
 def test_the_list_is_complete(sources: dict[Path, str]) -> None:
-    require(libfuse_problem())  # the search imports mfusepy
     modules = {path: Module(source) for path, source in sources.items()}
     package = list(modules.values())
     assert [f"{path}: {name}" for path, module in modules.items() for name in unlisted(module, package)] == []

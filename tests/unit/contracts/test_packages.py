@@ -1,8 +1,7 @@
-"""asgiref, dns-lexicon, Huey, mfusepy, prometheus_client, PySyncObj's module and pytest."""
+"""asgiref, dns-lexicon, Huey, prometheus_client, PySyncObj's module and pytest."""
 
 from __future__ import annotations
 
-import errno
 import inspect
 import os
 import signal
@@ -22,8 +21,6 @@ from lexicon._private.discovery import find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 from prometheus_client import Counter, mmap_dict, values
 
-from tests.support.machine import libfuse_problem
-from tests.support.requirements import require
 from tests.unit.contracts import covers
 
 
@@ -141,13 +138,3 @@ for frame, _ in traceback.walk_stack(sys._getframe()):
     output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False).stdout
     assert "conftest _pytest.config _prepareconfig" in output
     assert "test_shop _pytest.main pytest_cmdline_main" in output
-
-
-@covers("FUSE._wrapper", "FUSE.rename_fuse_3", "FUSE.truncate_fuse_3")
-def test_mfusepy_passes_each_call_through_one_method() -> None:
-    require(libfuse_problem())
-    import mfusepy  # it loads libfuse
-
-    assert mfusepy.FUSE._wrapper(Mock(), "unlink", Mock(side_effect=OSError(errno.EROFS, ""))) == -errno.EROFS
-    assert list(inspect.signature(mfusepy.FUSE.rename_fuse_3).parameters) == ["self", "old", "new", "flags"]
-    assert inspect.signature(mfusepy.FUSE.truncate_fuse_3).parameters.keys() == {"self", "path", "length", "fip"}

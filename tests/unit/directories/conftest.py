@@ -7,29 +7,21 @@ from types import SimpleNamespace
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from litefs_django._litefs import shared_mounts
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.directories import database
 from litefs_django.directories.store import Store
-from tests.support.machine import libfuse_problem
-from tests.support.requirements import require
 
 
 @pytest.fixture
 def store(tmp_path: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     """An empty shared directory in a plain database file, without a mount."""
-    monkeypatch.setattr("litefs_django.conf.get_settings", lambda: SimpleNamespace(data_path=tmp_path))
+    monkeypatch.setattr(
+        "litefs_django.conf.get_settings", lambda: SimpleNamespace(data_path=tmp_path, run_path=tmp_path)
+    )
     with django_db_blocker.unblock(), database.plain_file(tmp_path / database.NAME):
         store = Store(MEDIA)
         store.sweep()  # creates the tables
         yield store
-
-
-@pytest.fixture
-def libfuse(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Import mfusepy, `file_system` and `process` only after this fixture, because they load the library."""
-    require(libfuse_problem())
-    monkeypatch.setenv("FUSE_LIBRARY_NAME", shared_mounts.LIBRARY)
 
 
 def content_of(store: Store, path: str) -> bytes | None:

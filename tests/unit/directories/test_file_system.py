@@ -1,39 +1,213 @@
-"""Orders of calls that a real mount shows only by chance, so these tests call the methods in place of libfuse."""
+"""Orders of requests that a real mount shows only by chance, so these tests call the methods in place of Linux."""
 
 from __future__ import annotations
 
+import errno
 import os
-from pathlib import Path
-from types import SimpleNamespace
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
-from litefs_django.directories.open_file import OpenFile
+from litefs_django.directories import inodes
+from litefs_django.directories.file import File
+from litefs_django.directories.file_system import FileSystem
+from litefs_django.directories.fuse import ROOT, SET_TIME, Request
 from litefs_django.directories.store import Store
 from tests.unit.directories.conftest import content_of
 
-pytestmark = pytest.mark.usefixtures("libfuse")
+REPLACE = os.O_WRONLY | os.O_TRUNC
+APPEND = os.O_WRONLY | os.O_APPEND
+
+
+def about(inode: int) -> Request:
+    return Request(inode, os.getuid(), os.getpid())
+
+
+def number(reply: bytes) -> int:
+    return int(struct.unpack_from("=Q", reply)[0])
+
+
+class Mount:
+    """The file system of one node."""
+
+    def __init__(self, store: Store) -> None:
+        self.files = FileSystem(store)
+
+    def look_up(self, name: str) -> int:
+        return number(self.files.look_up(about(ROOT), name))
+
+    def open(self, name: str, flags: int = os.O_RDONLY) -> int:
+        return number(self.files.open(about(self.look_up(name)), flags))
+
+    def create(self, name: str, flags: int = REPLACE) -> int:
+        return number(self.files.create(about(ROOT), flags, 0o644, name)[-16:])
+
+    def read(self, handle: int) -> bytes:
+        return self.files.read(about(0), handle, 0, 100)
+
+    def write(self, handle: int, content: bytes, flags: int = 0) -> None:
+        self.files.write(about(0), handle, 0, flags, memoryview(content))
+
+    def close(self, handle: int) -> None:
+        try:
+            self.files.flush(about(0), handle)
+        finally:
+            self.files.release(about(0), handle)
+
+    def put(self, name: str, content: bytes, flags: int = REPLACE) -> None:
+        handle = self.create(name, flags)
+        self.write(handle, content, flags)
+        self.close(handle)
+
+
+@pytest.fixture
+def here(store: Store) -> Mount:
+    mount = Mount(store)
+    mount.put("a", b"old")
+    return mount
+
+
+@pytest.fixture
+def other(store: Store) -> Mount:
+    return Mount(store)
+
+
+@contextmanager
+def raises_errno(expected: int) -> Iterator[None]:
+    with pytest.raises(OSError, match=os.strerror(expected)):
+        yield
 
 
 def test_a_late_release_does_not_save_what_the_next_open_has_truncated(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: Store, here: Mount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from litefs_django.directories.file_system import FileSystem
+    first = here.open("a", os.O_WRONLY)
+    truncate = File.truncate
 
-    monkeypatch.setattr("mfusepy.fuse_get_context", lambda: (os.getuid(), os.getgid(), os.getpid()))
-    files = FileSystem(store, Path("/media"), lambda: None)
-    first = SimpleNamespace(flags=os.O_WRONLY | os.O_TRUNC)
-    second = SimpleNamespace(flags=os.O_WRONLY | os.O_TRUNC)
-    files.create("/a", 0o644, first)
-    files.write(None, b"old", 0, first)
-    files.flush(None, first)
-    truncate = OpenFile.truncate
-
-    def truncate_and_release(file: OpenFile, size: int) -> None:
+    def truncate_and_release(file: File, size: int) -> None:
         truncate(file, size)
-        files.release(None, first)  # close() does not wait for this
+        here.files.release(about(0), first)  # close() does not wait for this
 
-    monkeypatch.setattr(OpenFile, "truncate", truncate_and_release)
-    files.open("/a", second)
+    monkeypatch.setattr(File, "truncate", truncate_and_release)
+    second = here.open("a", REPLACE)
     assert content_of(store, "/a") == b"old"
-    files.release(None, second)
+    here.close(second)
+
+
+def test_only_the_content_of_another_node_gets_a_new_inode(here: Mount, other: Mount) -> None:
+    inode = here.look_up("a")
+    here.put("a", b"own")
+    here.files.rename(about(ROOT), ROOT, "a", "b")
+    assert here.look_up("b") == inode
+    other.put("b", b"new")
+    assert here.look_up("b") != inode
+    assert here.read(number(here.files.open(about(inode), os.O_RDONLY))) == b"own", "a lookup came before the change"
+
+
+def test_an_open_file_outlives_its_content(store: Store, here: Mount, other: Mount) -> None:
+    handle = here.open("a")
+    old = store.find("/a")
+    assert old is not None
+    other.put("a", b"new")
+    here.files.names.keep_contents()
+    store.change("abandon", old.content)
+    store.sweep()
+    with raises_errno(errno.ESTALE):
+        store.read(old, 0, 3)
+    assert here.read(handle) == b"old"
+    here.close(handle)
+
+
+def test_an_outdated_file_is_looked_up_again_only_once(store: Store, here: Mount, other: Mount) -> None:
+    inode = here.look_up("a")
+    other.put("a", b"1", APPEND)
+    with raises_errno(errno.ESTALE):
+        here.files.open(about(inode), APPEND)
+    inode = here.look_up("a")
+    other.put("a", b"2", APPEND)
+    handle = number(here.files.open(about(inode), APPEND))
+    here.write(handle, b"3", APPEND)
+    here.close(handle)
+    assert content_of(store, "/a") == b"old123"
+
+
+def test_an_idle_handle_appends_behind_another_node(store: Store, here: Mount, other: Mount) -> None:
+    handle = here.open("a", os.O_RDWR | os.O_APPEND)
+    for own, foreign in ((b"x", b"1"), (b"y", b"2")):
+        other.put("a", foreign, APPEND)
+        here.look_up("a")
+        here.write(handle, own, APPEND)
+        here.files.sync(about(0), handle)
+    assert here.read(handle) == b"oldxy"
+    here.close(handle)
+    assert content_of(store, "/a") == here.read(here.open("a")) == b"old1x2y"
+
+
+def test_two_nodes_touch_a_new_file(store: Store, other: Mount) -> None:
+    touching, exclusive, overwriting = mounts = [Mount(store) for _ in range(3)]
+    handles = [mount.create("b", os.O_WRONLY | flags) for mount, flags in zip(mounts, (0, os.O_EXCL, 0), strict=True)]
+    overwriting.write(handles[2], b"late")
+    other.put("b", b"first")
+    stored = store.find("/b")
+    touching.close(handles[0])
+    for mount, handle in zip((exclusive, overwriting), handles[1:], strict=True):
+        with raises_errno(errno.EEXIST):
+            mount.close(handle)
+    assert store.find("/b") == stored
+    assert touching.read(touching.open("b")) == b"first"
+
+
+def test_a_writer_keeps_the_permissions_of_another_node(store: Store, here: Mount) -> None:
+    handle = here.open("a", os.O_RDWR)
+    store.change("set_attributes", "/a", 0o600, None)
+    here.write(handle, b"new")
+    here.close(handle)
+    assert store.query(lambda tree: tree.children("")) == {"a": 0o100600}
+
+
+def test_a_time_that_sqlite_cannot_store(store: Store, here: Mount) -> None:
+    here.files.set_attributes(about(here.look_up("a")), SET_TIME, 0, 0, 2**40, 0, 0, 0, 0)
+    assert getattr(store.find("/a"), "modified", 0) == 2**63 - 1
+
+
+def test_a_replaced_file_does_not_change_the_new_one(store: Store, here: Mount, other: Mount) -> None:
+    inode = here.look_up("a")
+    other.put("a", b"new")
+    stored = store.find("/a")
+    here.files.set_attributes(about(inode), SET_TIME, 0, 0, 1, 0, 0, 0, 0)
+    assert store.find("/a") == stored
+
+
+def test_a_file_that_is_not_saved_is_logged(here: Mount, other: Mount, caplog: pytest.LogCaptureFixture) -> None:
+    handle = here.open("a", os.O_RDWR)
+    here.write(handle, b"own")
+    other.put("a", b"new")
+    with raises_errno(errno.ESTALE):
+        here.close(handle)
+    assert caplog.messages == ["'MEDIA_ROOT/a' was not saved: Stale file handle"]
+    assert here.read(here.open("a")) == b"new"
+
+
+def test_closed_files_are_dropped(here: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inodes, "_MAX_CLOSED", 2)
+    kept = here.look_up("a")
+    handle = here.open("a")
+    here.put("b", b"b")
+    dropped = here.look_up("b")
+    for name in "cd":
+        here.put(name, b"-")
+    with raises_errno(errno.ESTALE):
+        here.files.get_attributes(about(dropped))
+    assert (here.look_up("a"), here.read(handle), here.read(here.open("b"))) == (kept, b"old", b"b")
+
+
+def test_a_directory_lasts_until_linux_forgets_it(here: Mount) -> None:
+    inode = number(here.files.make_directory(about(ROOT), 0o755, "d"))
+    assert here.look_up("d") == inode
+    here.files.forget(about(inode), 1)
+    here.files.get_attributes(about(inode))
+    here.files.forget_many(about(0), memoryview(struct.pack("=QQ", inode, 1)))
+    with raises_errno(errno.ESTALE):
+        here.files.get_attributes(about(inode))

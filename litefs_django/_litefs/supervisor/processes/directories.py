@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 _ANSWER_TIMEOUT = 6.0
 _INTERVAL = 2.0
 _INTERVAL_AFTER_FAULT = 0.1
-_MOUNT_TIMEOUT = 60.0
+_MOUNT_TIMEOUT = 60.0  # without progress
 
 
 class SharedDirectories:
@@ -51,9 +51,12 @@ class SharedDirectories:
         requested = {Path(path): name for name, path in request["directories"].items()}
         paths = {path: name for path, name in requested.items() if path not in self._configured}
         self._wanted = {**paths, **self._wanted}
-        deadline = time.monotonic() + _MOUNT_TIMEOUT
+        since = time.monotonic()
         while not self._are_working(paths):
-            if time.monotonic() > deadline or not paths.keys() <= self._wanted.keys():
+            if shared_mounts.has_changed_since(self._config.run_path, since, shared_mounts.COPYING):
+                since = time.monotonic()
+                report("copying the local files")
+            if time.monotonic() > since + _MOUNT_TIMEOUT or not paths.keys() <= self._wanted.keys():
                 raise SupervisorError("The shared directories cannot be mounted. The log of litefs_run has the reason.")
             time.sleep(_INTERVAL_AFTER_FAULT)
 

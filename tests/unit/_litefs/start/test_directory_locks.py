@@ -49,6 +49,7 @@ def test_directory_with_other_files(tmp_path: Path, setting: str) -> None:
         ("DATA_PATH", []),
         ("DATA_PATH", ["lost+found"]),
         ("DATA_PATH", ["clusterid"]),
+        ("DATA_PATH", ["raft", "brought-0123456789abcdef"]),
         ("DATA_PATH", ["clusterid", "dbs", "notes"]),
         ("DATA_PATH", ["raft", "alerts.json", ".alerts.json.litefs_part"]),  # of a witness
         ("RUN_PATH", ["overload", "signals", "db.sqlite3.writer_lock", ".node.7"]),

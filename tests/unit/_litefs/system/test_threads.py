@@ -17,8 +17,7 @@ from litefs_django._litefs.peers.control import ControlServer, ask
 from litefs_django._litefs.system import threads
 from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
 from litefs_django._litefs.system.threads import Loop, failing_loops
-from tests.support.machine import ROOT, libfuse_problem, wait_until
-from tests.support.requirements import require
+from tests.support.machine import ROOT, wait_until
 
 # The modules that start a thread or a task without `Loop`, `run_in_thread` or `BackgroundTasks`, and the test for it.
 STARTERS = {
@@ -118,7 +117,6 @@ process.run(config)
 
 
 def test_a_thread_of_the_directories_ends_its_process() -> None:
-    require(libfuse_problem())
     code = "from litefs_django.directories import process; process._start(lambda: 1 / 0); process.time.sleep(60)"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert ended.returncode == 1

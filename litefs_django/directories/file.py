@@ -1,0 +1,213 @@
+"""A file as Linux knows it on this node. Its changes are in a temporary copy until `save`."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import IO
+
+from litefs_django import conf
+from litefs_django.directories import calls
+from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE, Store
+from litefs_django.directories.tree import Entry, as_error
+
+logger = logging.getLogger("litefs_django.directories")
+
+_APPEND_ATTEMPTS = 20
+_CONFLICTS = (errno.ESTALE, errno.EEXIST)
+
+
+class File:
+    """One inode of Linux, which all its handles share. Only they change its content, never another node.
+
+    - `path` is where it is saved, also after another node has replaced it there; None once this node has removed it.
+    - `replaces` is the condition for the next `save`, as in `Changes.store`.
+    - `error` is the errno of all further calls, after a change has failed.
+    """
+
+    def __init__(self, store: Store, number: int, path: str | None, entry: Entry) -> None:
+        self.number = number
+        self.path = path
+        self.entry = entry
+        self.replaces = entry.content
+        self.is_changed = entry.content is None
+        self.error = 0
+        self.handles = 0
+        self.lock = threading.RLock()
+        self._store = store
+        self._copy: IO[bytes] | None = None
+        self._stored = entry  # the last version that the database has had
+        self._appended_at: int | None = entry.size  # None after any other kind of write
+
+    @property
+    def is_unsaved(self) -> bool:
+        return self.is_changed and not self.error
+
+    @property
+    def needs_copy(self) -> bool:
+        """True if the database has never had this content."""
+        return self.is_changed or self.entry.size != self._stored.size
+
+    def check(self) -> None:
+        if self.error:
+            raise as_error(self.error)
+
+    def refresh(self, stored: Entry) -> None:
+        """Take the mode and the times from the database, unless the file is being changed."""
+        if self.lock.acquire(blocking=False):  # the caller has the lock of the names
+            if not self.needs_copy and stored.content == self.entry.content:
+                self.entry = self._stored = stored
+            self.lock.release()
+
+    def read(self, offset: int, size: int) -> bytes:
+        self.check()
+        if self._copy is None:
+            return self._store.read(self.entry, offset, size)
+        with self.lock:
+            self.check()
+            return os.pread(self._copy.fileno(), size, offset)
+
+    def write(self, data: bytes | memoryview, offset: int | None) -> None:
+        """Append if `offset` is None."""
+        with self._changing():
+            if offset is not None:
+                self._appended_at = None
+            self._write(data, self.entry.size if offset is None else offset)
+
+    def _write(self, data: bytes | memoryview, offset: int) -> None:
+        size = max(self.entry.size, offset + len(data))
+        if os.pwrite(self._prepare_copy(size), data, offset) < len(data):
+            raise as_error(errno.ENOSPC)
+        self._set_size(size)
+
+    def truncate(self, size: int) -> None:
+        with self._changing():
+            self._appended_at = None
+            if not size:
+                self._set_size(0)  # so that nothing is copied
+                if self.replaces:
+                    self.replaces = None  # the new content does not depend on the old one
+            os.ftruncate(self._prepare_copy(size), size)
+            self._set_size(size)
+
+    def set_attributes(self, permissions: int | None, modified: int | None) -> None:
+        entry = self.entry._replace(changed=time.time_ns())
+        if permissions is not None:
+            entry = entry._replace(mode=stat.S_IFREG | permissions)
+        if modified is not None:
+            entry = entry._replace(modified=modified)
+        self.entry = entry
+
+    def save(self) -> None:
+        """Return when the cluster has saved the changes."""
+        with self._changing():
+            if not self.is_changed or self.path is None:
+                return
+            try:
+                self._store_copy(self.path)
+            except OSError as error:
+                if error.errno not in _CONFLICTS or self._appended_at is None:
+                    raise
+                self._append_to_newest(self.path, self._appended_at)
+            self._appended_at = self.entry.size
+            self.is_changed = False
+
+    def _store_copy(self, path: str) -> None:
+        entry = self.entry
+        if entry.content and entry.mode == self._stored.mode:
+            # Another node may have changed the permissions since.
+            newest = self._store.find(path)
+            if newest is not None and newest.content == entry.content:
+                entry = entry._replace(mode=newest.mode)
+        self.entry = self._stored = self._store.save(path, self._prepare_copy(0), entry, self.replaces)
+        self.replaces = self.entry.content
+
+    def _append_to_newest(self, path: str, start: int) -> None:
+        """Store the bytes from `start` on behind another node's content. This file keeps its own."""
+        for left in reversed(range(_APPEND_ATTEMPTS)):
+            self._store.catch_up(path)
+            newest = self._store.find(path)
+            if newest is None or newest.is_directory:
+                raise as_error(errno.ESTALE)
+            if start == self.entry.size:  # nothing was written, as by touch()
+                return
+            with closing(File(self._store, 0, path, newest)) as joined:
+                for offset in range(start, self.entry.size, PART_SIZE):
+                    joined._write(self.read(offset, PART_SIZE), joined.entry.size)
+                try:
+                    joined._store_copy(path)
+                except OSError as error:
+                    if error.errno not in _CONFLICTS or not left:
+                        raise
+                else:
+                    return
+
+    def forbid_appending(self) -> None:
+        """Let `save` fail if another node has taken the name."""
+        self._appended_at = None
+
+    def keep_content(self) -> None:
+        """Copy the content if the database is about to delete it. Raise OSError."""
+        content = self.entry.content
+        if self._copy is None and content and self._store.query(lambda tree: tree.is_unlinked(content)):
+            with self.lock:
+                if self.handles and not self.error:
+                    self._prepare_copy(self.entry.size)
+
+    def fail(self, number: int, reason: str = "") -> None:
+        """Drop the changes. Many programs ignore the error of close(), so the log has it, too."""
+        with self.lock:
+            if not self.error and self.path is not None:
+                what = "may not be" if number == errno.EIO else "was not"
+                name = f"{self._store.name}{self.path}"
+                logger.error("%r %s saved: %s", name, what, reason or os.strerror(number))
+            self.error = self.error or number
+            self.close()
+
+    def close(self) -> None:
+        """Drop the copy."""
+        with self.lock:
+            if self._copy is not None:
+                self._copy.close()
+                # After an error, a running `read` must not fall back to the stored content.
+                self._copy = self._copy if self.error else None
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """After an error, the copy lacks a part, and must never be stored."""
+        with self.lock:
+            self.check()
+            try:
+                yield
+            except OSError as error:
+                self.fail(error.errno or errno.EIO)
+                raise
+
+    def _prepare_copy(self, size: int) -> int:
+        """Return the descriptor of the copy, which is about to grow to `size`."""
+        if size > MAX_FILE_SIZE:
+            raise as_error(errno.EFBIG)
+        if size:
+            calls.check_space(size)
+        if self._copy is None:
+            # /tmp may be in memory.
+            copy = tempfile.TemporaryFile(dir=conf.get_settings().data_path)  # noqa: SIM115
+            try:
+                self._store.copy(self.entry, copy)
+            except BaseException:
+                copy.close()
+                raise
+            self._copy = copy
+        return self._copy.fileno()
+
+    def _set_size(self, size: int) -> None:
+        now = time.time_ns()
+        self.is_changed = True
+        self.entry = self.entry._replace(size=size, modified=now, changed=now)

@@ -1,0 +1,122 @@
+"""The open() calls of files, and which close() saves."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from litefs_django import conf
+from litefs_django.directories import callers
+from litefs_django.directories.file import File
+from litefs_django.directories.tree import split
+
+_SQLITE_HEADER = b"SQLite format 3\0"
+_SQLITE_FLAGS = os.O_RDWR | os.O_NOFOLLOW  # of a database (os_unix.c); mkstemp() adds O_EXCL
+
+
+@dataclass
+class Handle:
+    """One open() of a file. A child process, or a copy of the descriptor, shares it."""
+
+    number: int
+    file: File
+    flags: int
+    has_changed: bool  # True if the open() itself has created or truncated the file
+    opener: int  # a thread
+    process: int | None  # of `opener`; None if the handle cannot change the file
+    writers: dict[int, int | None] = field(default_factory=dict)  # the process of each thread that has changed the file
+
+    def process_of(self, thread: int) -> int | None:
+        return self.process if thread == self.opener else callers.process_of(thread)
+
+    def write(self, thread: int, data: memoryview, offset: int | None) -> None:
+        is_opened_by_sqlite = self.flags & (_SQLITE_FLAGS | os.O_EXCL | os.O_TRUNC) == _SQLITE_FLAGS
+        if is_opened_by_sqlite and offset == 0 and data[: len(_SQLITE_HEADER)] == _SQLITE_HEADER:
+            _refuse_database(self.file)
+        self._add_writer(thread)
+        self.file.write(data, offset)
+
+    def truncate(self, thread: int, size: int) -> None:
+        self._add_writer(thread)
+        self.file.truncate(size)
+
+    def _add_writer(self, thread: int) -> None:
+        if thread not in self.writers:
+            self.writers[thread] = self.process_of(thread)
+
+
+class Handles:
+    """The handles of one mount. The methods raise OSError."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._handles: dict[int, Handle] = {}
+
+    def __getitem__(self, number: int) -> Handle:
+        return self._handles[number]
+
+    def add(self, file: File, thread: int, flags: int, *, is_created: bool = False) -> Handle:
+        has_changed = is_created or bool(flags & os.O_TRUNC)
+        may_change = has_changed or flags & os.O_ACCMODE != os.O_RDONLY
+        process = callers.process_of(thread) if may_change else None
+        handle = Handle(next(self._numbers), file, flags, has_changed, thread, process)
+        # The handle comes first. Without it, a late `remove` of another would save the truncated file.
+        self._handles[handle.number] = handle
+        try:
+            if flags & os.O_TRUNC:
+                file.truncate(0)
+        except BaseException:
+            del self._handles[handle.number]
+            raise
+        return handle
+
+    def flush(self, handle: Handle, thread: int) -> None:
+        """Linux calls this for each close(), also of a copy of the descriptor that was never used."""
+        file = handle.file
+        if handle.process is None or not (file.is_changed or file.error):
+            return
+        process = handle.process_of(thread)
+        has_opened = process == handle.process and (handle.has_changed or bool(handle.writers))
+        if (has_opened or process in handle.writers.values()) and self._is_last_close(file, thread, process):
+            if not handle.flags & os.O_APPEND and callers.was_killed(thread):
+                file.fail(errno.ECANCELED, "a signal has killed its writer")
+            file.save()
+
+    def _is_last_close(self, file: File, thread: int, process: int | None) -> bool:
+        """Shells and NumPy close copies of a descriptor, and then go on writing."""
+        if file.path is None:
+            return True
+        opened = sum(handle.process == process for handle in self._writers_of(file))
+        return callers.count_writable(thread, split(file.path)[1], file.number) < max(1, opened)
+
+    def remove(self, handle: Handle) -> None:
+        """Linux calls this after the last close(), and after the end of all memory maps, which may have written."""
+        file = handle.file
+        del self._handles[handle.number]
+        # With the lock, no new handle can truncate the file between the check and the saving.
+        with file.lock, suppress(OSError):  # the file has logged it
+            if handle.process is not None and file.is_unsaved and not self._writers_of(file):
+                file.save()
+
+    def _writers_of(self, file: File) -> list[Handle]:
+        return [each for each in self._handles.copy().values() if each.file is file and each.process is not None]
+
+    def refuse_journal(self, path: str) -> None:
+        """Raise OSError if SQLite is about to create this file, because it writes to a database."""
+        database, _, suffix = path.rpartition("-")
+        if suffix in ("journal", "wal", "shm"):
+            for handle in self._handles.copy().values():
+                if handle.file.path == database and handle.flags & os.O_NOFOLLOW:
+                    _refuse_database(handle.file)
+
+
+def _refuse_database(file: File) -> None:
+    file.fail(
+        errno.EPERM,
+        "SQLite cannot write to it, because the nodes share only whole files, and no locks. Add the database to "
+        f"DATABASES, with the ENGINE {conf.ENGINE}.",
+    )
+    file.check()

@@ -1,0 +1,174 @@
+"""The inodes that Linux has for a shared directory, and the path of each."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import threading
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+from litefs_django.directories.file import File
+from litefs_django.directories.fuse import ROOT
+from litefs_django.directories.store import Store
+from litefs_django.directories.tree import NEW_ROOT, Entry, as_error
+
+# Linux looks up a name before each use, so a closed file is needed only for a moment.
+_MAX_CLOSED = 1000
+
+
+@dataclass(eq=False, slots=True)
+class Directory:
+    """`path` is None once this node has removed it. `lookups` counts the replies that Linux has not forgotten."""
+
+    number: int
+    path: str | None
+    entry: Entry
+    lookups: int = 0
+
+
+Inode = File | Directory
+
+
+class Inodes:
+    """A path gets a new inode when another node changes its content. Handles of the old one keep that.
+
+    Hold `lock` for all methods but `get` and `moving`. Take a file's own lock first.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.lock = threading.Condition()
+        self.open_files: set[File] = set()
+        self._store = store
+        self._numbers = itertools.count(ROOT + 1)
+        self._by_number: dict[int, Inode] = {ROOT: Directory(ROOT, "", NEW_ROOT, lookups=1)}
+        self._by_path: dict[str, Inode] = {}  # the newest one
+        self._closed: OrderedDict[File, None] = OrderedDict()  # in the order of their last use
+        self._moving: list[str] = []
+
+    def get(self, number: int) -> Inode:
+        """Raise ESTALE for a file that was dropped. Linux then looks up its name again."""
+        try:
+            return self._by_number[number]
+        except KeyError:
+            raise as_error(errno.ESTALE) from None
+
+    def at(self, path: str) -> Inode | None:
+        return self._by_path.get(path)
+
+    def wait_for_path(self, inode: Inode, name: str = "") -> str | None:
+        """Return the inode's path, or that of a name in it, once this node neither renames nor removes that."""
+        while inode.path is not None:
+            path = f"{inode.path}/{name}" if name else inode.path
+            if not any(is_within(path, each) for each in self._moving):
+                return path
+            self.lock.wait()
+        return None
+
+    def assign(self, path: str, entry: Entry) -> Inode:
+        """Return the inode for an entry of the database, and count that as a lookup."""
+        inode = self._by_path.get(path)
+        if isinstance(inode, File) and entry.content and inode.entry.content == entry.content and not inode.error:
+            inode.refresh(entry)
+        elif isinstance(inode, Directory) and entry.is_directory:
+            inode.entry = entry
+        else:
+            return self.add(path, entry)
+        self._count_lookup(inode)
+        return inode
+
+    def add(self, path: str | None, entry: Entry) -> Inode:
+        """Return a new inode, which replaces the path's old one, and count that as a lookup."""
+        number = next(self._numbers)
+        inode = Directory(number, path, entry) if entry.is_directory else File(self._store, number, path, entry)
+        self._by_number[number] = inode
+        if path is not None:
+            self._by_path[path] = inode
+        self._count_lookup(inode)
+        return inode
+
+    def _count_lookup(self, inode: Inode) -> None:
+        if isinstance(inode, Directory):
+            inode.lookups += 1
+        elif not inode.handles:
+            self._closed[inode] = None
+            self._closed.move_to_end(inode)
+            if len(self._closed) > _MAX_CLOSED:
+                self._drop(next(iter(self._closed)))
+
+    def forget(self, number: int, lookups: int) -> None:
+        inode = self._by_number.get(number)
+        if isinstance(inode, Directory) and number != ROOT:
+            inode.lookups -= lookups
+            if not inode.lookups:
+                self._drop(inode)
+
+    def add_handle(self, file: File) -> None:
+        """Raise as `get`."""
+        self.get(file.number)
+        file.handles += 1
+        self.open_files.add(file)
+        self._closed.pop(file, None)
+
+    def remove_handle(self, file: File) -> None:
+        """Call this with the file's lock, too."""
+        file.handles -= 1
+        if file.handles:
+            return
+        self.open_files.remove(file)
+        file.close()
+        if file.needs_copy or file.error:
+            self._drop(file)
+        else:
+            self._count_lookup(file)
+
+    def _drop(self, inode: Inode) -> None:
+        del self._by_number[inode.number]
+        self.take_name(inode)
+        if isinstance(inode, File):
+            self._closed.pop(inode, None)
+
+    def take_name(self, inode: Inode) -> bool:
+        """Let the inode's path no longer lead to it. Return False if that is so already."""
+        if inode.path is None or self._by_path.get(inode.path) is not inode:
+            return False
+        del self._by_path[inode.path]
+        return True
+
+    @contextmanager
+    def moving(self, old: str, new: str | None = None) -> Iterator[None]:
+        """Rename or remove a path if the block succeeds. Meanwhile, no file at or below these paths is used by name."""
+        paths = [old] if new is None else [old, new]
+        with ExitStack() as stack:
+            with self.lock:
+                self._moving += paths
+                stack.callback(self._end_move, paths)
+                files = [file for file in self.open_files if any(is_within(file.path, path) for path in paths)]
+            # The locks keep them from being saved.
+            for file in sorted(files, key=lambda file: file.number):
+                stack.enter_context(file.lock)
+            yield
+            with self.lock:
+                if new is not None:
+                    self._move(new, None)
+                self._move(old, new)
+
+    def _move(self, old: str, new: str | None) -> None:
+        for inode in [each for each in self._by_number.values() if is_within(each.path, old)]:
+            assert inode.path is not None
+            had_name = self.take_name(inode)
+            inode.path = None if new is None else new + inode.path.removeprefix(old)
+            if had_name and inode.path is not None:
+                self._by_path[inode.path] = inode
+
+    def _end_move(self, paths: list[str]) -> None:
+        with self.lock:
+            for path in paths:
+                self._moving.remove(path)
+            self.lock.notify_all()
+
+
+def is_within(path: str | None, directory: str) -> bool:
+    return path is not None and path.startswith(directory) and path[len(directory) :][:1] in ("", "/")

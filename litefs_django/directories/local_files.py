@@ -1,0 +1,69 @@
+"""Copies the files that a mount hides into the shared directory, when a node starts."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django import conf
+from litefs_django._litefs import shared_mounts
+from litefs_django.directories import copying
+from litefs_django.directories.store import Store
+
+logger = logging.getLogger("litefs_django.directories")
+
+_MAX_LOGGED = 10  # local files that could not be copied
+_REPORT_INTERVAL = 5.0  # seconds
+_CONFLICT = "a different file has this name"
+# These last until the local files change.
+_LASTING = {copying.NOT_A_FILE, copying.NOT_UTF8, _CONFLICT}
+
+
+def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
+    """Copy the files in `local`, unless they are as they were the last time. Return False if that is impossible now."""
+    digest = hashlib.sha256(os.fsencode(f"{store.name}\0{mount_path}")).hexdigest()[:16]
+    record = conf.get_settings().data_path / f"brought-{digest}"
+    try:
+        fingerprint = copying.fingerprint(local)
+        problems = _read_record(record, fingerprint)
+        if problems is None:
+            store.catch_up("")
+            brought = copying.bring_along(store, local, _Progress(mount_path).report)
+            if brought.copied:
+                logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
+            problems = brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)
+            if _LASTING.issuperset(problems.values()):
+                record.write_text(f"{fingerprint}\n{json.dumps(problems)}" if problems else fingerprint)
+    except OSError as error:
+        logger.warning("cannot copy the local files of %s yet, retrying: %s", mount_path, error.strerror)
+        return False
+    for name, reason in list(problems.items())[:_MAX_LOGGED]:
+        logger.warning("%r in %s is not shared, and is hidden while this node runs: %s", name, mount_path, reason)
+    return True
+
+
+def _read_record(record: Path, fingerprint: str) -> dict[str, str] | None:
+    """Return why files were left out the last time; None if these files have not been copied."""
+    with suppress(FileNotFoundError, ValueError):  # the process may have died while it wrote the record
+        recorded, separator, problems = record.read_text().partition("\n")
+        if recorded == fingerprint:
+            return dict(json.loads(problems)) if separator else {}
+    return None
+
+
+class _Progress:
+    def __init__(self, mount_path: Path) -> None:
+        self._mount_path = mount_path
+        self._reported_at = time.monotonic()
+
+    def report(self, done: int, total: int) -> None:
+        if time.monotonic() >= self._reported_at + _REPORT_INTERVAL:
+            self._reported_at = time.monotonic()
+            logger.info("copying the local files of %s: %d of %d", self._mount_path, done, total)
+            with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
+                shared_mounts.record_change(conf.get_settings().run_path, shared_mounts.COPYING)
