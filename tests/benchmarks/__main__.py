@@ -12,8 +12,8 @@ import django
 
 NAMES = (
     "backup caches commits costs deployed directories distances failover forwarding full_load hold idle large "
-    "local_start losses metrics migrations overload pages queues reads relay replicas site sizes strangers synchronous "
-    "uploads versions workers writers"
+    "local_start losses many_files metrics migrations overload pages queues reads relay replicas site sizes strangers "
+    "synchronous uploads versions workers writers"
 )
 
 
