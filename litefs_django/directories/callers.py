@@ -27,9 +27,8 @@ def was_killed(thread: int) -> bool:
     return False
 
 
-def count_writable(thread: int, name: str, inode: int) -> int:
-    """Return how many descriptors of the thread's process can write this file, without one that it is closing."""
-    count = 0
+def can_write(thread: int, name: str, inode: int) -> bool:
+    """Return True if the thread's process has a descriptor that can write this file, besides one that it is closing."""
     with suppress(OSError):
         for descriptor in os.listdir(f"/proc/{thread}/fd"):
             with suppress(FileNotFoundError):  # another thread has closed it
@@ -37,12 +36,13 @@ def count_writable(thread: int, name: str, inode: int) -> int:
                 if os.readlink(f"/proc/{thread}/fd/{descriptor}").endswith((f"/{name}", f"/{name} (deleted)")):
                     fields = _read_fields(f"/proc/{thread}/fdinfo/{descriptor}")
                     is_writable = int(fields.get(b"flags", b"0"), 8) & os.O_ACCMODE != os.O_RDONLY
-                    count += is_writable and int(fields.get(b"ino", inode)) == inode
-    return count
+                    if is_writable and int(fields.get(b"ino", inode)) == inode:
+                        return True
+    return False
 
 
 def sees_other_users() -> bool:
-    """Return False if the last two functions work only for processes of this one's user (ptrace(2))."""
+    """Return True if `was_killed` and `can_write` also work for other users' processes (ptrace(2))."""
     return bool(int(_read_fields("/proc/self/status").get(b"CapEff", b"0"), 16) & _CAP_SYS_PTRACE)
 
 

@@ -7,6 +7,7 @@ import secrets
 import stat
 import time
 from collections.abc import Sequence
+from itertools import starmap
 from typing import Any, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import marker
@@ -66,7 +67,7 @@ class Changes(Tree):
         now = time.time_ns()
         data = memoryview(self.data)
         entries, chunks, marks = [], [], []
-        for file in map(NewFile._make, files):
+        for file in starmap(NewFile, files):
             content = secrets.token_hex(12)
             entries.append((self.directory, *split(file.path), file.mode, file.size, file.modified, now, content))
             for number, start in enumerate(range(0, file.size, CHUNK_SIZE)):

@@ -12,9 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from litefs_django import node
 from litefs_django.db.handed_out.upload_names import DELETED, marker
-from litefs_django.directories import database
 from litefs_django.directories.changes import NewFile
 from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error, split
@@ -39,7 +37,7 @@ class Brought:
 def bring_along(store: Store, directory: str | Path, report: Callable[[int, int], None] | None = None) -> Brought:
     """Copy each local file and empty directory once, so that one which the site deletes does not come back.
 
-    Replace nothing. Raise OSError if the cluster cannot save anything. `report` gets the entries so far, and all.
+    Replace nothing. Raise OSError if the cluster cannot save anything. Call `report(done, total)` for each entry.
     """
     brought = Brought()
     total = sum(1 for _ in _walk(str(directory), Brought()))
@@ -62,8 +60,8 @@ class _Batch:
         self._brought = brought
         self._files: dict[NewFile, tuple[str, bytes]] = {}  # with the local path and the content
         self._size = 0
-        # Another node's primary may have an earlier version.
-        self._is_possible = not database.is_on_litefs() or node.is_primary()
+        self._max_size = store.part_size()
+        self._is_possible = True
 
     def add(self, name: str, path: str) -> bool:
         """Return False if this is not an ordinary small file."""
@@ -71,7 +69,7 @@ class _Batch:
             return False
         try:
             status = os.lstat(path)
-            if not stat.S_ISREG(status.st_mode) or status.st_size > PART_SIZE:
+            if not stat.S_ISREG(status.st_mode) or status.st_size > self._max_size:
                 return False
             with open(path, "rb", buffering=0) as file:
                 content = file.read()
@@ -81,7 +79,7 @@ class _Batch:
         new = NewFile(f"/{name}", len(content), status.st_mode | stat.S_IWUSR, status.st_mtime_ns, mark)
         self._files[new] = (path, content)
         self._size += new.size
-        if len(self._files) >= _BATCH_FILES or self._size >= PART_SIZE:
+        if len(self._files) >= _BATCH_FILES or self._size >= self._max_size:
             self.save()
         return True
 
@@ -97,6 +95,8 @@ class _Batch:
         if missing and not has_used_name:
             try:
                 self._store.add_files(missing, b"".join(files[file][1] for file in missing))
+            except AttributeError:  # the primary has format 7
+                self._is_possible = False
             except OSError as error:
                 if error.errno in _OF_THE_CLUSTER:
                     raise

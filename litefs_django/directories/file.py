@@ -21,7 +21,14 @@ from litefs_django.directories.tree import Entry, as_error
 logger = logging.getLogger("litefs_django.directories")
 
 _APPEND_ATTEMPTS = 20
+_OUTDATED = "outdated"  # the id of no content
 _CONFLICTS = (errno.ESTALE, errno.EEXIST)
+_REASONS = {
+    errno.ESTALE: "another node has changed or deleted it",
+    errno.EEXIST: "another node has created it",
+    errno.EROFS: "there is no primary",
+    errno.EFBIG: f"the limit for a file is {MAX_FILE_SIZE >> 30} GiB",
+}
 
 
 class File:
@@ -29,7 +36,7 @@ class File:
 
     - `path` is where it is saved, also after another node has replaced it there; None once this node has removed it.
     - `replaces` is the condition for the next `save`, as in `Changes.store`.
-    - `error` is the errno of all further calls, after a change has failed.
+    - `error` is the errno of all further changes, after one has failed. Reading still works.
     """
 
     def __init__(self, store: Store, number: int, path: str | None, entry: Entry) -> None:
@@ -55,6 +62,15 @@ class File:
         """True if the database has never had this content."""
         return self.is_changed or self.entry.size != self._stored.size
 
+    @property
+    def is_empty(self) -> bool:
+        """True if both this version and the last stored one are empty, as those of a lock file."""
+        return not self.entry.size and not self._stored.size
+
+    def has_content_of(self, stored: Entry) -> bool:
+        is_same = stored.content == self.entry.content or (self.is_empty and not stored.size)
+        return is_same and not stored.is_directory and not self.error
+
     def check(self) -> None:
         if self.error:
             raise as_error(self.error)
@@ -62,16 +78,15 @@ class File:
     def refresh(self, stored: Entry) -> None:
         """Take the mode and the times from the database, unless the file is being changed."""
         if self.lock.acquire(blocking=False):  # the caller has the lock of the names
-            if not self.needs_copy and stored.content == self.entry.content:
+            if not self.needs_copy and self.has_content_of(stored):
                 self.entry = self._stored = stored
+                self.replaces = stored.content
             self.lock.release()
 
     def read(self, offset: int, size: int) -> bytes:
-        self.check()
         if self._copy is None:
             return self._store.read(self.entry, offset, size)
         with self.lock:
-            self.check()
             return os.pread(self._copy.fileno(), size, offset)
 
     def write(self, data: bytes | memoryview, offset: int | None) -> None:
@@ -116,6 +131,7 @@ class File:
                 if error.errno not in _CONFLICTS or self._appended_at is None:
                     raise
                 self._append_to_newest(self.path, self._appended_at)
+                self.replaces = _OUTDATED
             self._appended_at = self.entry.size
             self.is_changed = False
 
@@ -158,26 +174,26 @@ class File:
         content = self.entry.content
         if self._copy is None and content and self._store.query(lambda tree: tree.is_unlinked(content)):
             with self.lock:
-                if self.handles and not self.error:
+                if self.handles:
                     self._prepare_copy(self.entry.size)
 
     def fail(self, number: int, reason: str = "") -> None:
-        """Drop the changes. Many programs ignore the error of close(), so the log has it, too."""
+        """Never save the changes. Many programs ignore the error of close(), so the log has it, too."""
         with self.lock:
             if not self.error and self.path is not None:
                 what = "may not be" if number == errno.EIO else "was not"
                 name = f"{self._store.name}{self.path}"
-                logger.error("%r %s saved: %s", name, what, reason or os.strerror(number))
+                logger.error("%r %s saved: %s", name, what, reason or _REASONS.get(number) or os.strerror(number))
             self.error = self.error or number
-            self.close()
+
+    def take_copy(self) -> IO[bytes] | None:
+        """Return the temporary copy, which the caller must close. Call this when no handle is left."""
+        copy, self._copy = self._copy, None
+        return copy
 
     def close(self) -> None:
-        """Drop the copy."""
-        with self.lock:
-            if self._copy is not None:
-                self._copy.close()
-                # After an error, a running `read` must not fall back to the stored content.
-                self._copy = self._copy if self.error else None
+        if copy := self.take_copy():
+            copy.close()
 
     @contextmanager
     def _changing(self) -> Iterator[None]:

@@ -38,7 +38,7 @@ class FileSystem:
         self._listing_numbers = itertools.count(1)
         self._listings: dict[int, list[tuple[str, int]]] = {}  # the names and modes of each open directory
         self._removers: dict[int, tuple[str, int]] = {}  # by thread: the mark of its last removal, and the time
-        self._reopening: set[int] = set()  # the threads whose last open() has found an outdated file
+        self._reopening: set[tuple[int, str | None]] = set()  # each thread and path whose open() has raised ESTALE
 
     def _inode(self, request: Request) -> Inode:
         return self._inodes.get(request.inode)
@@ -54,6 +54,8 @@ class FileSystem:
             inode = self._find_reserved(path, request.thread)
         else:
             inode = self.names.find(self._inode(request), name)
+        if not isinstance(inode, File):
+            self._reopening.discard((request.thread, path))
         if inode is None:
             raise as_error(errno.ENOENT)
         return fuse.as_name(inode.number, inode.entry)
@@ -199,7 +201,6 @@ class FileSystem:
         return fuse.as_name(file.number, file.entry)
 
     def _create(self, request: Request, flags: int, mode: int, name: str) -> File:
-        self._reopening.discard(request.thread)
         self._handles.refuse_journal(_checked_new(self._path(request, name)))
         return self.names.create(self._inode(request), name, flags, mode)
 
@@ -223,13 +224,14 @@ class FileSystem:
 
     def _require_newest(self, file: File, thread: int) -> None:
         """After ESTALE, Linux looks up the name again, but only once. So the second attempt must not fail."""
-        if thread in self._reopening:
-            self._reopening.discard(thread)
+        attempt = (thread, file.path)
+        if attempt in self._reopening:
+            self._reopening.discard(attempt)
             return
         if file.path is not None:
             self._store.catch_up(file.path)
         if not self.names.is_newest(file):
-            self._reopening.add(thread)
+            self._reopening.add(attempt)
             raise as_error(errno.ESTALE)
 
     @contextmanager

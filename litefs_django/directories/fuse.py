@@ -36,7 +36,7 @@ _MAX_WRITE = CHUNK_SIZE
 _MAX_BACKGROUND = 64  # reads ahead, and releases, which may have to save
 # ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES and PARALLEL_DIROPS
 _CAPABILITIES = 1 | 1 << 3 | 1 << 5 | 1 << 18
-_NO_FLUSH = 1 << 5
+_KEEP_CACHE, _NO_FLUSH = 1 << 1, 1 << 5
 _UNKNOWN_INODE = 0xFFFFFFFF
 
 _REQUEST = struct.Struct("=4xIQQI4xI4x")  # opcode, id, inode, user, thread
@@ -106,7 +106,7 @@ def mount(path: Path, options: Iterable[str]) -> int:
         if result.returncode:
             raise OSError(result.stderr.strip())
         _, (device,), _, _ = socket.recv_fds(ours, 1, 1)
-    # A child process would keep the mount from failing when this one dies.
+    # If a child inherited the descriptor, calls would hang after this process dies, instead of failing.
     os.set_inheritable(device, False)
     return device
 
@@ -235,7 +235,8 @@ def _pack_attributes(inode: int, entry: Entry, links: int) -> bytes:
 
 
 def as_handle(handle: int, *, needs_flush: bool = True) -> bytes:
-    return struct.pack("=QI4x", handle, 0 if needs_flush else _NO_FLUSH)
+    """Linux may keep an inode's pages from one open() to the next, because it sees each change of them."""
+    return struct.pack("=QI4x", handle, _KEEP_CACHE | (0 if needs_flush else _NO_FLUSH))
 
 
 def as_written(size: int) -> bytes:

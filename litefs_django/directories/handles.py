@@ -27,6 +27,7 @@ class Handle:
     has_changed: bool  # True if the open() itself has created or truncated the file
     opener: int  # a thread
     process: int | None  # of `opener`; None if the handle cannot change the file
+    is_killed: bool = False  # True once a signal has killed a writer
     writers: dict[int, int | None] = field(default_factory=dict)  # the process of each thread that has changed the file
 
     def process_of(self, thread: int) -> int | None:
@@ -80,17 +81,30 @@ class Handles:
             return
         process = handle.process_of(thread)
         has_opened = process == handle.process and (handle.has_changed or bool(handle.writers))
-        if (has_opened or process in handle.writers.values()) and self._is_last_close(file, thread, process):
-            if not handle.flags & os.O_APPEND and callers.was_killed(thread):
-                file.fail(errno.ECANCELED, "a signal has killed its writer")
-            file.save()
+        if not (has_opened or process in handle.writers.values()) or self._has_other_descriptor(handle, thread):
+            return
+        if not handle.flags & os.O_APPEND and callers.was_killed(thread):
+            handle.is_killed = True
+            if self._is_needed_by_others(file):
+                return
+            file.fail(errno.ECANCELED, "a signal has killed its writer")
+        file.save()
 
-    def _is_last_close(self, file: File, thread: int, process: int | None) -> bool:
-        """Shells and NumPy close copies of a descriptor, and then go on writing."""
-        if file.path is None:
-            return True
-        opened = sum(handle.process == process for handle in self._writers_of(file))
-        return callers.count_writable(thread, split(file.path)[1], file.number) < max(1, opened)
+    def _has_other_descriptor(self, handle: Handle, thread: int) -> bool:
+        """Shells and NumPy close copies of a descriptor, and then go on writing.
+
+        /proc does not show the handle of a descriptor. If that is in doubt, return False, so that close() saves.
+        """
+        file = handle.file
+        if file.path is None or len(self._writers_of(file)) > 1:
+            return False
+        can_write = callers.can_write(thread, split(file.path)[1], file.number)
+        return can_write and len(self._writers_of(file)) == 1  # another thread may have opened the file since
+
+    def _is_needed_by_others(self, file: File) -> bool:
+        """Return True if a killed writer's inode must stay, because other processes write to it, or may lock it."""
+        others = [each for each in self._handles.copy().values() if each.file is file and not each.is_killed]
+        return any(each.process is not None or file.is_empty for each in others)
 
     def remove(self, handle: Handle) -> None:
         """Linux calls this after the last close(), and after the end of all memory maps, which may have written."""

@@ -70,7 +70,7 @@ class Inodes:
     def assign(self, path: str, entry: Entry) -> Inode:
         """Return the inode for an entry of the database, and count that as a lookup."""
         inode = self._by_path.get(path)
-        if isinstance(inode, File) and entry.content and inode.entry.content == entry.content and not inode.error:
+        if isinstance(inode, File) and inode.has_content_of(entry):
             inode.refresh(entry)
         elif isinstance(inode, Directory) and entry.is_directory:
             inode.entry = entry
@@ -118,7 +118,6 @@ class Inodes:
         if file.handles:
             return
         self.open_files.remove(file)
-        file.close()
         if file.needs_copy or file.error:
             self._drop(file)
         else:
@@ -156,7 +155,10 @@ class Inodes:
                 self._move(old, new)
 
     def _move(self, old: str, new: str | None) -> None:
-        for inode in [each for each in self._by_number.values() if is_within(each.path, old)]:
+        # A site can have a directory for each upload, so avoid a search of all inodes.
+        has_children = new is not None and isinstance(self.at(old), Directory)
+        candidates = self._by_number.values() if has_children else {self.at(old), *self.open_files, *self._closed}
+        for inode in [each for each in candidates if each is not None and is_within(each.path, old)]:
             assert inode.path is not None
             had_name = self.take_name(inode)
             inode.path = None if new is None else new + inode.path.removeprefix(old)

@@ -31,13 +31,19 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
     try:
         fingerprint = copying.fingerprint(local)
         problems = _read_record(record, fingerprint)
-        if problems is None:
+        # The record can outlive the database. The mark shows that this database has had the files.
+        mark = fingerprint[:32]
+        has_files = bool(os.listdir(local))
+        if problems is None or (has_files and not _has_mark(store, mark)):
             store.catch_up("")
-            brought = copying.bring_along(store, local, _Progress(mount_path).report)
+            progress = _Progress(mount_path)
+            brought = copying.bring_along(store.observed(progress.repeat), local, progress.report)
             if brought.copied:
                 logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
             problems = brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)
             if _LASTING.issuperset(problems.values()):
+                if has_files:
+                    store.change("add_marks", [mark])
                 record.write_text(f"{fingerprint}\n{json.dumps(problems)}" if problems else fingerprint)
     except OSError as error:
         logger.warning("cannot copy the local files of %s yet, retrying: %s", mount_path, error.strerror)
@@ -45,6 +51,13 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
     for name, reason in list(problems.items())[:_MAX_LOGGED]:
         logger.warning("%r in %s is not shared, and is hidden while this node runs: %s", name, mount_path, reason)
     return True
+
+
+def _has_mark(store: Store, mark: str) -> bool:
+    def find() -> bool:
+        return store.query(lambda tree: tree.has_mark(mark))
+
+    return find() or (store.catch_up("") and find())
 
 
 def _read_record(record: Path, fingerprint: str) -> dict[str, str] | None:
@@ -60,10 +73,16 @@ class _Progress:
     def __init__(self, mount_path: Path) -> None:
         self._mount_path = mount_path
         self._reported_at = time.monotonic()
+        self._counts = (0, 0)
 
     def report(self, done: int, total: int) -> None:
+        self._counts = (done, total)
+        self.repeat()
+
+    def repeat(self) -> None:
+        """Call this for each part, because one large file can take minutes."""
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL:
             self._reported_at = time.monotonic()
-            logger.info("copying the local files of %s: %d of %d", self._mount_path, done, total)
+            logger.info("copying the local files of %s: %d of %d", self._mount_path, *self._counts)
             with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
                 shared_mounts.record_change(conf.get_settings().run_path, shared_mounts.COPYING)

@@ -46,7 +46,7 @@ class Namespace:
                 known = self.inodes.at(path)
                 if isinstance(known, File) and known.is_unsaved:
                     return known
-                # The query's result counts only if this node has changed nothing meanwhile.
+                # Repeat the query if this node changed the path while the query ran.
                 state = (path, known, known and known.entry.content)
                 if state == queried:
                     if entry is None and isinstance(known, File):
@@ -67,6 +67,9 @@ class Namespace:
 
     def create(self, parent: Inode, name: str, flags: int, mode: int) -> File:
         """Open a file, and create it if it is missing. Other nodes see a new file once it is saved."""
+        ignores_old_file = flags & os.O_TRUNC and not flags & os.O_EXCL
+        if not ignores_old_file:  # the lookup may have reused an answer of the primary
+            self._store.catch_up(self.path_of(parent, name))
         file = self._find_here(parent, name)
         if file is not None and flags & os.O_EXCL:
             raise as_error(errno.EEXIST)
@@ -78,15 +81,19 @@ class Namespace:
                 entry = Entry(stat.S_IFREG | stat.S_IMODE(mode), 0, now, now, None)
                 file = self.inodes.add(self.path_of(parent, name), entry)
                 assert isinstance(file, File)
-                file.replaces = None if flags & os.O_TRUNC and not flags & os.O_EXCL else ""
+                file.replaces = None if ignores_old_file else ""
                 if flags & os.O_EXCL:
                     file.forbid_appending()
             self.open(file)
         return file
 
     def release(self, file: File) -> None:
-        with file.lock, self.inodes.lock:
-            self.inodes.remove_handle(file)
+        with file.lock:
+            with self.inodes.lock:
+                self.inodes.remove_handle(file)
+                copy = None if file.handles else file.take_copy()
+            if copy is not None:
+                copy.close()  # without the lock of the names, because freeing a large file takes long
 
     def keep_contents(self) -> None:
         """Let each open file keep its content, which the database deletes soon after it was replaced."""

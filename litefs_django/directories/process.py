@@ -51,8 +51,8 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
     request_started.send(None)  # the backend keeps its read lock only in a process that serves
     if conf.get_settings().allow_other and not callers.sees_other_users():
         logger.warning(
-            "other nodes can see a part of a file that another user writes in a shared directory, because this node "
-            "lacks the capability CAP_SYS_PTRACE. Add it, or run all programs as the user of litefs_run."
+            "litefs_run lacks CAP_SYS_PTRACE, so a file that another user writes in a shared directory may be saved "
+            "incomplete. Run it as root with that capability, or run all programs as the user of litefs_run."
         )
     # Only sigwait() below gets these.
     ending = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}

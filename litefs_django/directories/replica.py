@@ -32,7 +32,7 @@ _ANSWER_TIMEOUT = 1.0
 _CATCH_UP_TIMEOUT = 5.0
 _PAUSE_AFTER_TIMEOUT = 10.0
 
-# An answer of the primary serves for this many times as long as it took, which bounds the share of asking.
+# An answer is reused for this multiple of the request's duration, so requests take at most a tenth of the time.
 _REUSE_FACTOR = 10
 _MAX_REUSE = 3.0  # seconds
 
@@ -112,7 +112,9 @@ def is_ahead_of_rows() -> bool:
         return False
     if _own_txid() < answer.txids.get(NAME, 0):
         return False
-    return all(_own_txid(name) <= txid for name, txid in answer.txids.items() if name != NAME)
+    # The answer omits a database that had no transaction.
+    names = {*answer.txids, *(database.name for database in conf.get_settings().databases)} - {NAME}
+    return all(_own_txid(name) <= answer.txids.get(name, 0) for name in names)
 
 
 def _timeline() -> object:

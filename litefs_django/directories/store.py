@@ -46,12 +46,21 @@ class Store:
         self.name = name
         self._on_outcome = on_outcome
 
+    def observed(self, on_change: Callable[[], None]) -> Store:
+        """Return the same directory, which also calls this function after each transaction."""
+
+        def on_outcome(outcome: calls.Outcome) -> None:
+            self._on_outcome(outcome)
+            on_change()
+
+        return Store(self.name, on_outcome)
+
     def catch_up(self, path: str) -> bool:
         """Show what the primary has now at and below this path. Return True if that may have changed anything."""
         return self._catch_up(self._key(path))
 
     def catch_up_with_rows(self, path: str) -> bool:
-        """Do the same, unless a recent call has shown that no row on this node can name a newer file."""
+        """Call `catch_up`, unless a recent answer shows that this node has every file that its rows can name."""
         return database.is_on_litefs() and not replica.is_ahead_of_rows() and self.catch_up(path)
 
     def _catch_up(self, key: str) -> bool:
@@ -123,12 +132,16 @@ class Store:
         """Call a method of `Changes` that changes these paths. Return when that is saved, and this node shows it."""
         self._announce(self._call(name, arguments), paths)
 
+    def part_size(self) -> int:
+        """Return the bytes for one transaction."""
+        return PART_SIZE if not database.is_on_litefs() or node.is_primary() else _SENT_PART_SIZE
+
     def save(self, path: str, source: int, entry: Entry, replaces: str | None, mark: str = "") -> Entry:
         """Store the first `entry.size` bytes of the file with this descriptor. `Changes.store` explains the rest."""
         if entry.size > MAX_FILE_SIZE:
             raise as_error(errno.EFBIG)
         content = secrets.token_hex(12)
-        part_size = PART_SIZE if not database.is_on_litefs() or node.is_primary() else _SENT_PART_SIZE
+        part_size = self.part_size()
         *offsets, last = range(0, entry.size or 1, part_size)
 
         def part(offset: int) -> Callable[[], bytes]:
@@ -149,7 +162,7 @@ class Store:
         return entry._replace(content=content)
 
     def add_files(self, files: Sequence[NewFile], data: bytes) -> None:
-        """Call `Changes.add_files`, which the primary lacks if it has format 7."""
+        """Call `Changes.add_files`. Raise AttributeError if the primary has format 7, which lacks that method."""
         outcome = self._call("add_files", [files], lambda: data)
         self._announce(outcome, [file.path for file in files])
 

@@ -2,6 +2,7 @@
 
 Each size gets three nodes with a backup in a directory. Its files have 100 kB on average, and cannot be compressed.
 During each step, a visitor saves a row five times a second, and the table has the longest time without a saved one.
+During the daily snapshot, the same holds for a small file.
 TMPDIR needs ten times the size.
 
 LITEFS_BENCH_FILES has the numbers of files. The part "small" copies files of 1 kB, beside the last release.
@@ -152,11 +153,11 @@ def _measure(count: int) -> dict[str, str]:
             assert sum(path.is_file() for path in other.media.rglob("*")) == count
         for kind in ("directories", "litefs"):
             steps.record(f"Most memory of the process {kind}", f"{max(_peak(it, kind) for it in cluster.nodes):.0f} MB")
+        _store_snapshot(primary, Path(backup), steps)
         with steps.timed("Restore from the backup into a file", primary):
             restored = cluster.directory / "restored"
             assert replica.run_command("litefs_restore", NAME, f"--output={restored}", timeout=TIMEOUT).returncode == 0
         restored.unlink()
-        steps.record("Size of the backup", _size(Path(backup)))
 
         cluster.wait_voting()
         primary = cluster.wait_settled()
@@ -168,16 +169,17 @@ def _measure(count: int) -> dict[str, str]:
 
 
 def _adopt(cluster: Cluster, count: int, steps: _Steps) -> None:
-    """All nodes stop, and the first one that starts has the files."""
-    primary = cluster.primary
-    for node in (*cluster.replicas, primary):
-        node.stop()
-    _fill(primary.media, count, MEAN_SIZE)
-    with steps.timed("First copy, until all nodes have it"):
-        for node in cluster.nodes:
-            node.start("--migrate")
-        primary.wait_for(lambda: primary.found("local files into"), "the files are copied", timeout=TIMEOUT)
+    """The node with the files restarts, so it is a replica."""
+    primary, owner = cluster.primary, cluster.replica
+    owner.stop()
+    _fill(owner.media, count, MEAN_SIZE)
+    with steps.timed("First copy, until all nodes have it", primary):
+        owner.start("--migrate")
+        owner.wait_for(lambda: owner.found("local files into"), "the files are copied", timeout=TIMEOUT)
         _wait_equal(cluster)
+    owner.stop()
+    _empty(owner.media)  # to save disk space
+    _start(owner)
     cluster.wait_for(lambda: all(map(_is_ready, cluster.nodes)), "all are ready", timeout=TIMEOUT)
     primary = cluster.wait_settled()
     steps.record("Disk space of a node just after that", _size(primary.data))
@@ -185,6 +187,29 @@ def _adopt(cluster: Cluster, count: int, steps: _Steps) -> None:
     assert position is not None
     with steps.timed("Further time until the backup has it", primary):
         primary.wait_for(lambda: backup_status(primary, NAME).stored == position.txid, "it is stored", timeout=TIMEOUT)
+
+
+def _empty(directory: Path) -> None:
+    for path in directory.iterdir():
+        shutil.rmtree(path)
+
+
+def _store_snapshot(primary: Node, backup: Path, steps: _Steps) -> None:
+    """A missing snapshot causes the same work as the daily one."""
+
+    def snapshots() -> list[Path]:
+        return [path for path in backup.rglob("0009/*.ltx") if NAME in path.parts]
+
+    for path in snapshots():
+        path.unlink()
+    primary.wait_for(lambda: primary.found("A new one follows") or primary.found("A snapshot follows"), "", timeout=60)
+    longest = 0.0
+    with steps.timed("Daily snapshot for the backup", primary):
+        while not snapshots():
+            longest = max(longest, _seconds(lambda: (primary.media / "new").write_text("during the snapshot")))
+            time.sleep(0.2)
+    steps.record("Longest saving of a file during that", f"{longest:.1f} s")
+    steps.record("Size of the snapshot", f"{sum(path.stat().st_size for path in snapshots()) / 1e9:.2f} GB")
 
 
 def _wait_equal(cluster: Cluster) -> None:

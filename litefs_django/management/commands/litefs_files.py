@@ -120,6 +120,8 @@ def _extract_input(directory: str) -> None:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with path.open("wb") as file:
                     shutil.copyfileobj(content, file)
+        if not os.listdir(directory):  # tar writes such an archive if it does not find the name
+            raise tarfile.TarError("it has no file")
     except (tarfile.TarError, OSError, SuspiciousFileOperation) as error:
         raise CommandError(
             f"Cannot read the archive on the standard input: {error}. Nothing was copied. Create it with "

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from litefs_django.directories import inodes
+from litefs_django.directories import callers, inodes
 from litefs_django.directories.file import File
 from litefs_django.directories.file_system import FileSystem
 from litefs_django.directories.fuse import ROOT, SET_TIME, Request
@@ -186,8 +186,84 @@ def test_a_file_that_is_not_saved_is_logged(here: Mount, other: Mount, caplog: p
     other.put("a", b"new")
     with raises_errno(errno.ESTALE):
         here.close(handle)
-    assert caplog.messages == ["'MEDIA_ROOT/a' was not saved: Stale file handle"]
+    assert caplog.messages == ["'MEDIA_ROOT/a' was not saved: another node has changed or deleted it"]
     assert here.read(here.open("a")) == b"new"
+
+
+def test_close_saves_beside_another_handle_with_two_descriptors(
+    store: Store, here: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in `exec >>a 2>&1; echo x >>a`."""
+    monkeypatch.setattr(callers, "can_write", lambda *arguments: True)
+    lasting = here.open("a", APPEND)
+    here.put("a", b"x", APPEND)
+    assert content_of(store, "/a") == b"oldx"
+    here.close(lasting)
+
+
+def test_a_lock_file_keeps_its_inode_when_another_node_opens_it(here: Mount, other: Mount) -> None:
+    here.put("lock", b"")
+    inode = here.look_up("lock")
+    other.put("lock", b"")
+    assert here.look_up("lock") == inode
+    handle = here.open("lock", os.O_RDWR)
+    here.write(handle, b"1")
+    here.close(handle)
+
+
+@pytest.mark.parametrize(("flags", "content"), [(os.O_RDONLY, b""), (os.O_RDWR, b"pid")])
+def test_a_lock_file_keeps_its_inode_when_its_holder_is_killed(
+    here: Mount, monkeypatch: pytest.MonkeyPatch, flags: int, content: bytes
+) -> None:
+    holder = here.create("lock")
+    here.write(holder, content)
+    inode, waiter = here.look_up("lock"), here.open("lock", flags)
+    with monkeypatch.context() as patch:
+        patch.setattr(callers, "was_killed", lambda thread: True)
+        here.close(holder)
+    assert here.look_up("lock") == inode
+    here.close(waiter)
+
+
+def test_all_writers_are_killed(store: Store, here: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, *writers = here.open("a"), here.open("a", REPLACE), here.open("a", REPLACE)
+    here.write(writers[0], b"half")
+    monkeypatch.setattr(callers, "was_killed", lambda thread: True)
+    here.files.flush(about(0), writers[0])
+    with raises_errno(errno.ECANCELED):
+        here.close(writers[1])
+    for handle in (writers[0], reader):
+        here.files.release(about(0), handle)
+    assert content_of(store, "/a") == b"old"
+
+
+def test_a_failed_write_does_not_stop_a_reader(here: Mount) -> None:
+    reader, writer = here.open("a"), here.open("a", os.O_RDWR)
+    with raises_errno(errno.EFBIG):
+        here.files.write(about(0), writer, 2**31, 0, memoryview(b"x"))
+    assert here.read(reader) == b"old"
+
+
+def test_a_failed_retry_does_not_exempt_the_next_open(store: Store, here: Mount, other: Mount) -> None:
+    for _ in range(2):
+        inode = here.look_up("a")
+        store.change("remove", "/a", False)
+        with raises_errno(errno.ESTALE):
+            here.files.open(about(inode), os.O_RDWR)
+        with raises_errno(errno.ENOENT):
+            here.look_up("a")
+        other.put("a", b"new")
+
+
+def test_removing_a_new_file_that_was_joined_with_another(store: Store, here: Mount, other: Mount) -> None:
+    handle = here.create("b", APPEND)
+    other.put("b", b"1", APPEND)
+    here.write(handle, b"2", APPEND)
+    here.files.sync(about(0), handle)
+    here.write(handle, b"3", APPEND)
+    here.files.remove_file(about(ROOT), "b")
+    here.close(handle)
+    assert store.find("/b") is None
 
 
 def test_closed_files_are_dropped(here: Mount, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,8 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 
 from litefs_django._litefs import shared_mounts
-from litefs_django.directories import calls, copying, local_files
+from litefs_django.directories import calls, copying, database, local_files
+from litefs_django.directories.changes import Changes
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import PART_SIZE, Store
 from tests.unit.directories.conftest import content_of
@@ -71,7 +72,7 @@ def test_small_files_share_a_commit(store: Store, local: Path, monkeypatch: pyte
     monkeypatch.setattr(calls, "run", run)
     start(store, local)
     assert stored(store) == contents
-    assert [call.args[1] for call in run.call_args_list] == ["add_part", "store", "add_files"]
+    assert [call.args[1] for call in run.call_args_list] == ["add_part", "store", "add_files", "add_marks"]
     entry: Any = store.find("/chunks")
     assert (entry.mode, entry.modified) == (0o100640, 5)
 
@@ -106,6 +107,31 @@ def test_a_link_is_reported_at_each_start_without_another_copy(
     monkeypatch.delattr(copying, "bring_along")
     start(store, local)
     assert caplog.text.count("'link' in") == 2
+
+
+def test_the_record_outlives_the_database(store: Store, local: Path) -> None:
+    fill(local, {"a": b"a"})
+    start(store, local)
+    with database.plain_file(local.with_name("new.sqlite3")):
+        start(store, local)
+        assert stored(store) == {"a": b"a"}
+
+
+def test_a_primary_of_format_7(store: Store, local: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Changes, "add_files")
+    fill(local, contents := dict.fromkeys("ab", b"-"))
+    start(store, local)
+    assert stored(store) == contents
+
+
+def test_progress_within_a_large_file(
+    store: Store, local: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fill(local, {"a": bytes(3 * PART_SIZE)})
+    monkeypatch.setattr(local_files, "_REPORT_INTERVAL", 0)
+    caplog.set_level("INFO")
+    start(store, local)
+    assert caplog.text.count("0 of 1") == 4
 
 
 def test_progress(

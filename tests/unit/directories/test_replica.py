@@ -82,18 +82,20 @@ def test_many_names_become_their_directory(backlog: replica.Backlog) -> None:
     assert backlog.has(f"media/{2 * replica._MAX_KEYS - 1}")
 
 
-@pytest.mark.parametrize("change", ["", "a later row", "older files", "blocked", "failover", "time"])
+@pytest.mark.parametrize("change", ["", "a later row", "a first row", "older files", "blocked", "failover", "time"])
 def test_an_answer_serves_until_a_row_may_name_a_newer_file(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     own = {database.NAME: 5, "db": 7}
     positions = {name: SimpleNamespace(txid=txid) for name, txid in own.items()}
     clock = iter([0.0, 0.1, 1.2 if change == "time" else 1.0])
     monkeypatch.setattr(replica, "time", SimpleNamespace(monotonic=lambda: next(clock)))
     monkeypatch.setattr(replica, "_peers", Mock(**{"return_value.client.return_value.positions": lambda: positions}))
-    monkeypatch.setattr(replica, "_own_txid", lambda name=database.NAME: own[name])
+    monkeypatch.setattr(replica, "_own_txid", lambda name=database.NAME: own.get(name, 0))
     monkeypatch.setattr(replica._Answers, "last", replica._Answers.last)
     monkeypatch.setattr(node, "timeline", lambda: 1)
     replica._ask("web1")
-    own |= {"a later row": {"db": 8}, "older files": {database.NAME: 4}}.get(change, {})
+    own |= {"a later row": {"db": 8}, "a first row": {"db.sqlite3": 1}, "older files": {database.NAME: 4}}.get(
+        change, {}
+    )
     monkeypatch.setattr(node, "waiting_since", lambda: 0.5 if change == "blocked" else None)
     monkeypatch.setattr(node, "timeline", lambda: 2 if change == "failover" else 1)
     assert replica.is_ahead_of_rows() is (not change)

@@ -201,6 +201,12 @@ def test_a_bad_archive_imports_nothing(monkeypatch: pytest.MonkeyPatch, options:
     assert not MediaFile.objects.exists()
 
 
+def test_an_archive_of_a_mistyped_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=BytesIO(bytes(tarfile.RECORDSIZE))))
+    with pytest.raises(CommandError, match="it has no file"):
+        run("import", "-")
+
+
 def test_without_the_app_for_files(settings: Any) -> None:
     settings.INSTALLED_APPS = ["litefs_django"]
     with pytest.raises(CommandError, match="litefs_deploy manage litefs_files unused"):
