@@ -196,6 +196,27 @@ def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> Non
 
 
 @pytest.mark.exhaustive
+def test_a_site_without_media_root(local: Local) -> None:
+    urls = """
+        from pathlib import Path
+        from django.core.files.storage import default_storage
+        from django.http import HttpResponse
+
+        def visit(request):
+            with open(default_storage.path("visits"), "a") as file:
+                file.write("x")
+            return HttpResponse(Path(file.name).read_text())
+
+        urlpatterns += [path("visit", visit)]
+    """
+    local.checkout.add({"shop/urls.py": urls})
+    before = local.files()
+    with local.serving():
+        assert [local.get(node, "/visit") for node in local.urls] == ["x", "xx", "xxx"]
+    assert local.files() == before
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["manage.py", "shop"])
 def test_a_shared_directory_with_code(local: Local, name: str) -> None:
     local.checkout.add({"shop/settings.py": f'LITEFS_DEPLOY = {{"SHARED_DIRECTORIES": ["{name}"]}}'})

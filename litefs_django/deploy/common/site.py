@@ -85,6 +85,11 @@ def local_uploads() -> Path | None:
     return Path(found).absolute() if found else None
 
 
+def unused_media_root(project: Path) -> Path:
+    """Return a MEDIA_ROOT for a site that needs one. A project's own "media" may have code or static files."""
+    return project / ("litefs_media" if os.path.lexists(project / "media") else "media")
+
+
 def copy_database(path: Path, target: Path) -> Path:
     """Copy a database that may be in use, with its WAL."""
     # A writer that closes last would move the WAL into the file. Without a WAL, a reader would leave one behind.

@@ -31,7 +31,10 @@ if _local["signs_uploads"] and _site.get("STORAGES", {}).get("default", _default
 _names = {alias: f"{alias}.sqlite3" for alias in _local["databases"]}
 _offline = os.environ.get("LITEFS_OFFLINE_PATH", "")
 _own_databases = _site["DATABASES"]
-node_settings.configure_node(_site, _names, "directory" if _local["place_of_uploads"] == "directory" else "database")
+_shares_media = _local["place_of_uploads"] == "directory"
+if _shares_media and not _site.get("MEDIA_ROOT"):
+    _site["MEDIA_ROOT"] = _disk.own(_local["media_root"])
+node_settings.configure_node(_site, _names, "directory" if _shares_media else "database")
 for _alias, _name in _names.items():
     _site["DATABASES"][_alias] = {
         **_own_databases[_alias],

@@ -19,7 +19,7 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT, further_storages, is_on_disk, local_storages
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
-from litefs_django.deploy.common.site import local_uploads
+from litefs_django.deploy.common.site import local_uploads, unused_media_root
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.disks import NO_PATH
 from litefs_django.deploy.local.workspace import NAMES
@@ -58,9 +58,13 @@ class LocalSite:
         return {alias: it["ENGINE"] for alias, it in databases if conf.uses_litefs(it) and it["ENGINE"] != conf.ENGINE}
 
     @property
+    def media_root(self) -> Path:
+        return Path(settings.MEDIA_ROOT) if settings.MEDIA_ROOT else unused_media_root(self.directory)
+
+    @property
     def place_of_uploads(self) -> str:
         """The choice of litefs_settings.py, or else that of a first deploy: "directory", "disk", "database", or ""."""
-        has_own_directory = bool(settings.MEDIA_ROOT) and self._has_only_data(Path(settings.MEDIA_ROOT).resolve())
+        has_own_directory = self._has_only_data(self.media_root.resolve())
         if has_own_directory and self.deployed.get(SHARES_MEDIA_ROOT, not self.deployed and is_on_disk("default")):
             return "directory"
         storage = self.deployed.get("STORAGES", {}).get("default", {})
@@ -79,7 +83,7 @@ class LocalSite:
         """The real directories whose copies the nodes share, by name."""
         paths = {os.path.normpath(name): self.directory / name for name in self.deploy.shared_directories}
         if self.place_of_uploads == "directory":
-            paths[node_settings.MEDIA] = Path(settings.MEDIA_ROOT)
+            paths[node_settings.MEDIA] = self.media_root
         return {name: path.resolve() for name, path in paths.items()}
 
     @cached_property

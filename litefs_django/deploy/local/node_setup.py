@@ -38,6 +38,7 @@ def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], bin
         "directories": site.deploy.directories,
         "shared_directories": site.deploy.shared_directories,
         "uploads": site.uploads,
+        "media_root": site.media_root,
         "place_of_uploads": site.place_of_uploads,
         "signs_uploads": site.signs_uploads,
     }

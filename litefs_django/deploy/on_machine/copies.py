@@ -153,7 +153,8 @@ def restore_copies(moment: str) -> dict[str, object]:
             reason = str(error).replace("--at", "litefs_deploy restore").replace(f" {path} was not created.", "")
             if name in configured:
                 raise DeployError(f"{reason} Nothing was changed.") from error
-            lines.append(f"Warning: {name} stays as it is. {reason}")
+            files = ", so all present uploads and other shared files remain readable" if name == database.NAME else ""
+            lines.append(f"Warning: {name} stays as it is{files}. {reason}")
             continue
         _check_not_newer(name, path)
         mount_paths[name] = str(settings.mount_path / name)
@@ -220,7 +221,12 @@ def _catch_up() -> None:
 
 def sizes() -> dict[str, tuple[int, int]]:
     """Return the bytes of each database, and those of them that are unused."""
-    return {alias: (_size(alias), _size(alias, "freelist_count")) for alias in names()}
+    settings = conf.read()
+    found = {alias: (_size(alias), _size(alias, "freelist_count")) for alias in names()}
+    if LiteFSMount(settings.mount_path, settings.run_path).has_file(database.NAME):
+        with database.connected():
+            found[database.NAME] = (_size(database.ALIAS), _size(database.ALIAS, "freelist_count"))
+    return found
 
 
 def _size(alias: str, pragma: str = "page_count") -> int:

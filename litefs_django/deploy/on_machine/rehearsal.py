@@ -54,7 +54,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     # This process has just loaded the site. Each of the processes that a hold starts will need as long.
     start_seconds = _age()
     if not _pending_by_alias():
-        return {"names": [], "flaws": {}}
+        return {"names": [], "flaws": {}, "pause": _STOPS + _STARTS * start_seconds}
     export = partial(copies.export, _DIRECTORY, is_checked=False)
     return _run_isolated(lambda site: _rehearse(site, export, start_seconds, Path(release), domain, path))
 

@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 from litefs_django import conf
 from litefs_django._litefs.config import validators
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
-from litefs_django.deploy.common.site import local_databases
+from litefs_django.deploy.common.site import local_databases, unused_media_root
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.machine import resolve_destination
@@ -101,10 +101,9 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         loaded=loaded,
     )
     uploads = _place_of_uploads(project)
-    media = project.path(loaded.values.get("MEDIA_ROOT") or "")
     values = {
         "uploads": uploads,
-        "replaces_media_root": uploads == "directory" and not media.is_relative_to(_deployed_root(file.project)),
+        "media_root": _new_media_root(project) if uploads == "directory" else "",
         "module": module,
         "env_file": file.env_file,
         "key_variable": key_variable,
@@ -199,6 +198,14 @@ def _place_of_uploads(project: Project) -> str:
         if not issubclass(import_string(backend), FileSystemStorage):
             return "database"
     return "directory"
+
+
+def _new_media_root(project: Project) -> str:
+    """Return the name of a directory for the uploads; "" if the machines can share the site's own MEDIA_ROOT."""
+    own = project.loaded.values.get("MEDIA_ROOT")
+    if own and project.path(own).is_relative_to(_deployed_root(project.directory)):
+        return ""
+    return unused_media_root(project.directory).name
 
 
 def _deployed_root(directory: Path) -> Path:

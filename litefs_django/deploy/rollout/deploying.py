@@ -110,9 +110,12 @@ class Rollout:
         cluster = self._cluster
         switch = Switch(cluster, self._console, release, self._history.plan(release.id))
         migrations = None
-        if self._current and switch.is_needed and rehearses:
+        move_seconds = self._move.seconds if self._move else None
+        if self._current and switch.is_needed and (rehearses or move_seconds is not None):
             primary = cluster.wait_for_primary()
-            migrations = rehearse(cluster, self._console, primary, release, keeps_serving=keeps_serving)
+            migrations = rehearse(
+                cluster, self._console, primary, release, keeps_serving=keeps_serving, move_seconds=move_seconds
+            )
         try:
             switch.begin()
             self._switch(switch, migrations)

@@ -34,9 +34,18 @@ class Migrations:
 
 
 def rehearse(
-    cluster: Cluster, console: Console, primary: Machine, release: Release, *, keeps_serving: bool
+    cluster: Cluster,
+    console: Console,
+    primary: Machine,
+    release: Release,
+    *,
+    keeps_serving: bool,
+    move_seconds: float | None = None,
 ) -> Migrations | None:
-    """Return None if there are no migrations. Raise DeployError if they cannot run, or the user cancels."""
+    """Return None if there are no migrations. Raise DeployError if they cannot run, or the user cancels.
+
+    `move_seconds` is the time for the last step of a move of the uploads, which always needs a hold.
+    """
     with console.step("Trying the migrations on a copy of the database"):
         try:
             found = primary.task(release.id, "rehearse", **page_arguments(release))
@@ -44,21 +53,27 @@ def rehearse(
             raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
     report(cluster, console, release, found)
     if not found["names"]:
+        if move_seconds is not None:
+            _confirm(console, _announce_hold(cluster, console, found["pause"] + move_seconds))
         return None
-    holds = needs_hold(found, keeps_serving=keeps_serving)
+    holds = move_seconds is not None or needs_hold(found, keeps_serving=keeps_serving)
     if not found["is_measured"]:
         warnings = ["the migrations may fail on the real database, and writes will wait for an unknown time."]
     elif holds:
-        warnings = _announce_hold(cluster, console, found["pause"])
+        warnings = _announce_hold(cluster, console, found["pause"] + (move_seconds or 0))
     else:
         warnings = _announce_lock(console, found)
     if found["obstacles"]:
         warnings.append(f"a rollback will not be possible: {'; '.join(found['obstacles'])}.")
+    _confirm(console, warnings)
+    return Migrations(found["names"], found["aliases"], holds)
+
+
+def _confirm(console: Console, warnings: Sequence[str]) -> None:
     for warning in warnings:
         console.note(f"Warning: {warning}")
     if warnings:
         console.confirm("Continue")
-    return Migrations(found["names"], found["aliases"], holds)
 
 
 def report(cluster: Cluster, console: Console, release: Release, found: dict[str, Any]) -> None:

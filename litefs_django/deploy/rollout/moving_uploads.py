@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from django.template.defaultfilters import pluralize
 
 from litefs_django.deploy.console import Console
@@ -49,20 +51,27 @@ def check_sharing(cluster: Cluster, console: Console, deployed: Release, release
 
 
 class UploadMove:
-    """Call `begin`, then `catch_up` while writes wait, and `finish` when the release serves."""
+    """Call `begin`, then `catch_up` while writes wait, and `finish` when the release serves.
+
+    After `begin`, `seconds` is the time that `catch_up` will take.
+    """
 
     def __init__(self, cluster: Cluster, console: Console, release: Release) -> None:
         self._cluster = cluster
         self._console = console
         self._release = release
+        self.seconds: float | None = None
 
     def begin(self) -> None:
         """Copy the files while the site runs."""
         size = self._task("size_of_uploads")
-        if size is not None:
-            require_space(self._cluster, 2 * size, "The move of the uploads needs")  # with the transaction files
-            with self._console.step("Copying the uploads into the shared directory"):
+        with self._console.step("Copying the uploads into the shared directory"):
+            if size is not None:
+                require_space(self._cluster, 2 * size, "The move of the uploads needs")  # with the transaction files
                 self.catch_up()
+            began = time.monotonic()
+            self.catch_up()  # little is left to copy, as during the hold
+            self.seconds = time.monotonic() - began
 
     def catch_up(self) -> None:
         self._task("copy_uploads", is_in_use=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
@@ -39,7 +40,8 @@ def restored_moments(cluster: Cluster) -> dict[str, float]:
 def note_moments(cluster: Cluster, console: Console) -> None:
     moments = restored_moments(cluster)
     for file, moment in moments.items():
-        console.note(f"Restored {file} as it was after its last transaction at {format_moment(moment)}.")
+        what = "the database of the uploads and other shared files" if file == DIRECTORIES_DATABASE.name else file
+        console.note(f"Restored {what} as it was after its last transaction at {format_moment(moment)}.")
     if moments:
         console.note(f"Any writes that had not reached the backup are lost. {MAY_BE_REUSED}")
         console.note(IN_THE_DATA)

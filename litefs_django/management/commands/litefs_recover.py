@@ -235,7 +235,7 @@ class Command(LiteFSCommand):
                 self._carry_over_newest(file, part.path)
             if not replaces and _has_tables(database):
                 return False
-            if file in database_names().values():
+            if file in (*database_names().values(), _FILES):
                 self._record_moment(file, chosen.end.time / 1000)
             try:
                 call_command("litefs_import", database.database_file.path, part.path, interactive=False, verbosity=0)

@@ -15,8 +15,6 @@ from tests.system.deploy.test_first_year import passed_second, texts_in
 from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
 from tests.system.deploy.test_upgrade import as_site, deploy_with
 
-pytestmark = pytest.mark.exhaustive
-
 ALL = (1, 2, 3)
 DISK_VIEWS = """
 from pathlib import Path
@@ -99,6 +97,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     assert assets == {"first": "local", "last": "after the cut"}
 
 
+@pytest.mark.exhaustive
 def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
     project.append(URLS, UPLOAD_VIEW)
     deploy_with(SIXTH, project, *ALL)  # the last one that keeps uploads in the database
@@ -113,6 +112,7 @@ def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
             wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=900)
         urls["meanwhile"] = upload(machines, "meanwhile")
         output = project.deploy("move-uploads", "--noinput")
+        assert "Writes will wait for about " in output
         assert "Moved 3 uploads" in output
         assert output.endswith("Healthy.\n")
     assert visits.failures == []
@@ -124,4 +124,6 @@ def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
     count = "import json; print(json.dumps(MediaFile.objects.count()))"
     assert json.loads(project.deploy("manage", "shell", f"--command={count}").splitlines()[-1]) == 0
     assert len(as_site(machines, 2, "ls media/private").split()) == 4
+    assert "litefs_directories.sqlite3" in project.deploy("shrink", "litefs_directories.sqlite3", "--noinput")
+    assert request(machines, 2, urls["first"]) == (200, "first")
     assert "would lack the files" in project.deploy("rollback", answers="n\n", code=1)

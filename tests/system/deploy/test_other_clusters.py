@@ -152,6 +152,7 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     output = project.deploy("--noinput", "--copy-data")
     assert "SECRET_KEY" not in output
     assert "Restored db.sqlite3 as it was after its last transaction at " in output
+    assert "Restored the database of the uploads" in output
     (project.path / ".env.production").unlink()
     assert key not in project.deploy("get-secrets")
     assert (project.path / ".env.production").read_text() == f"SECRET_KEY={key}\n"

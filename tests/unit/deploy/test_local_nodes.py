@@ -134,7 +134,7 @@ def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
     pasted: dict[str, Any] = {"LITEFS_DEPLOY": {}}
     exec("\n".join(found.lines), pasted)
     with override_settings(LITEFS_DEPLOY=pasted["LITEFS_DEPLOY"]):
-        assert LocalSite(tmp_path, tmp_path).shared == {"media": tmp_path / "media"}
+        assert LocalSite(tmp_path, tmp_path).shared["media"] == tmp_path / "media"
 
 
 def test_an_application_that_imports_models_first(tmp_path: Path) -> None:

@@ -18,7 +18,14 @@ FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": 
 FIGURES = {"is_measured": True, "seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
 
 
-def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: bool = False, **found: Any) -> Any:
+def rehearse(
+    *,
+    free: int = 2 << 30,
+    has_reader: bool = True,
+    keeps_serving: bool = False,
+    move_seconds: float | None = None,
+    **found: Any,
+) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
     facts = Facts(current="a", server=["serving" if has_reader else "failed", "a", "1"])
     machine, console = Mock(is_witness=False, facts=facts), Mock()
@@ -26,15 +33,22 @@ def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: boo
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist
     console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
     cluster = Mock(running=[machine], each=lambda function, *more, **options: {machine: function(machine)})
-    migrations = migrating.rehearse(cluster, console, machine, Mock(), keeps_serving=keeps_serving)
-    assert migrations is not None
-    return migrations.needs_hold, console.confirm.called, "\n".join(it.args[0] for it in console.note.call_args_list)
+    options: Any = {"keeps_serving": keeps_serving, "move_seconds": move_seconds}
+    migrations = migrating.rehearse(cluster, console, machine, Mock(), **options)
+    return (
+        migrations and migrations.needs_hold,
+        console.confirm.called,
+        "\n".join(it.args[0] for it in console.note.call_args_list),
+    )
 
 
 @pytest.mark.parametrize(
     ("options", "holds", "asks", "text"),
     [
         ({}, True, False, "Writes will wait for about 10 s. Pages that only read are served"),
+        ({"move_seconds": 3, "are_additions": True}, True, False, "Writes will wait for about 13 s."),
+        ({"move_seconds": 3, "names": []}, None, False, "Writes will wait for about 13 s."),
+        ({"move_seconds": 60, "names": []}, None, True, "some writes will fail"),
         ({"pause": 31}, True, True, "some writes may fail"),
         ({"pause": 61, "has_reader": False}, True, True, "some requests will fail"),
         ({"are_additions": True}, False, False, "The running release serves"),

@@ -61,7 +61,7 @@ def test_a_new_file(checkout: Checkout) -> None:
     assert "ALLOWED_HOSTS in shop.settings: www.site.test, .customers.site.test.\n" in result.stdout
     assert 'values of shop.settings: LITEFS["MOUNT_PATH"], SECURE_SSL_REDIRECT.\n' in result.stdout
     assert checkout.printed_on_machine(PRINT_WRITES) == "['/confirm/*']"
-    assert len((checkout.path / "litefs_settings.py").read_text().splitlines()) < 35
+    assert len((checkout.path / "litefs_settings.py").read_text().splitlines()) < 37
 
 
 @pytest.mark.slow

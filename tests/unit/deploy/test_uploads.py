@@ -31,6 +31,15 @@ VISIT = """
     urls = [first, f"{first}?v=2", first.partition("?")[0], second.replace("/c", "/%C3%BC%20b"), own]
     print(*(Client(headers={"host": "site.test"}).get(url, secure=True).status_code for url in urls))
 """
+PLACE = """
+    import io, os
+    from django.core.files.storage import storages
+    from django.test import Client
+    storage = storages["default"]
+    url = storage.url(storage.save("a", io.BytesIO()))
+    status = Client(headers={"host": "site.test"}).get(url, secure=True).status_code
+    print(type(storage).__name__, os.path.relpath(storage.location), url.partition("?")[0], status)
+"""
 # Django orders the migrations of independent apps by name.
 FIRST_MIGRATION = """
     import io
@@ -72,6 +81,17 @@ def test_only_a_url_that_the_site_has_shown(checkout: Checkout) -> None:
     assert result.has_begun, result.refusal
     assert "W110" not in result.warnings
     assert checkout.printed_on_machine(VISIT) == "200 200 302 302 418"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("files", "directory"), [({}, "media"), ({"media/tools.py": ""}, "litefs_media")])
+def test_a_site_without_media_root_gets_the_directory(
+    checkout: Checkout, files: dict[str, str], directory: str
+) -> None:
+    checkout.add(files)
+    result = checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert checkout.printed_on_machine(PLACE) == f"SharedStorage {directory} /media/a 200"
 
 
 @pytest.mark.exhaustive
