@@ -95,7 +95,7 @@ def set_writable(directory: str | int, *, is_writable: bool) -> None:
 
 
 def record_change(run_path: Path, name: str = _LAST_CHANGE) -> None:
-    """Record that a process of this node has just changed a shared directory. Raise OSError."""
+    """Record the time of a change to a shared directory, or with COPYING of the copy's progress. Raise OSError."""
     path = run_path / name
     now = time.monotonic_ns()
     try:

@@ -180,7 +180,7 @@ class PositionCookie:
 
 
 def _remember(alias: str, txid: int | None, timeline: object) -> None:
-    """Record that this node has had the transaction. `timeline` must be from before that was found."""
+    """Record that this node has applied the transaction. Read `timeline` before reading `txid`."""
     if txid and timeline and not _is_known(alias, txid, timeline):
         _reached[alias] = (timeline, txid)
 

@@ -1,4 +1,4 @@
-"""The command also exists for a project that has installed only this app."""
+"""Provides the command if INSTALLED_APPS has "litefs_django.files" without "litefs_django"."""
 
 from __future__ import annotations
 

@@ -17,11 +17,11 @@ _LIMIT = 0.01
 
 
 class Precedence:
-    """The time from taking a database's writer lock until COMMIT. It ends by itself if nobody calls `end`."""
+    """The time from taking a database's writer lock until COMMIT. Without a call of `end`, it expires."""
 
     def __init__(self, database: Path) -> None:
         self._deadline = time.monotonic() + _LIMIT
-        # This lock serves as an event. A signal's exception can break a threading.Event.
+        # A lock in place of a threading.Event, which a signal's exception can break.
         self._ended = threading.Lock()
         self._ended.acquire()
         _current[database] = self

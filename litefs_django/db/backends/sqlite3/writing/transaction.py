@@ -107,7 +107,7 @@ class Transaction:
         # Wait only if this statement has committed. The locks are free by now, so other writers continue meanwhile.
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
-            # A group's callers still have to wait for the standby. Single statements gain nothing by giving way.
+            # Only atomic() blocks give way. A group must wake its callers first, and a single statement gains nothing.
             if kind is StatementKind.COMMIT and self.confirmation.pending is None and not holds_writer_lock():
                 precedence.give_way(self._role.database_file.path)
         return result
