@@ -34,8 +34,9 @@ _MAX_THREADS = 1000  # many calls can be waiting for a primary
 _IDLE_THREADS = 4
 _MAX_WRITE = CHUNK_SIZE
 _MAX_BACKGROUND = 64  # reads ahead, and releases, which may have to save
-# ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES and PARALLEL_DIROPS
-_CAPABILITIES = 1 | 1 << 3 | 1 << 5 | 1 << 18
+_MAX_PAGES = (1 << 20) // mmap.PAGESIZE  # for one read; each request costs a query
+# ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES, PARALLEL_DIROPS and MAX_PAGES
+_CAPABILITIES = 1 | 1 << 3 | 1 << 5 | 1 << 18 | 1 << 22
 _KEEP_CACHE, _NO_FLUSH = 1 << 1, 1 << 5
 _UNKNOWN_INODE = 0xFFFFFFFF
 
@@ -198,7 +199,8 @@ def _initialize(read_ahead: int, capabilities: int) -> bytes:
     version = (7, 31)
     limits = (_MAX_BACKGROUND, _MAX_BACKGROUND * 3 // 4, _MAX_WRITE)
     time_unit = 1  # nanosecond
-    return struct.pack("=IIIIHHII36x", *version, read_ahead, capabilities & _CAPABILITIES, *limits, time_unit)
+    accepted = capabilities & _CAPABILITIES
+    return struct.pack("=IIIIHHIIH34x", *version, read_ahead, accepted, *limits, time_unit, _MAX_PAGES)
 
 
 def _decode_name(name: bytes) -> str:

@@ -198,7 +198,7 @@ def _store_snapshot(primary: Node, backup: Path, steps: _Steps) -> None:
     """A missing snapshot causes the same work as the daily one."""
 
     def snapshots() -> list[Path]:
-        return [path for path in backup.rglob("0009/*.ltx") if NAME in path.parts]
+        return [path for path in backup.rglob("ltx/9/*.ltx") if NAME in path.parts]
 
     for path in snapshots():
         path.unlink()
