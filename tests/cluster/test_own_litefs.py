@@ -15,11 +15,14 @@ from tests.support.fixtures import MakeCluster
 from tests.support.machine import free_ports
 from tests.support.node import Node
 from tests.support.own_litefs import use_own_litefs
+from tests.support.project.prepare import PASSWORD, USERNAME
 from tests.support.traffic import Traffic
 from tests.support.variants import exhaustive
+from tests.support.visitor import Visitor
 
 pytestmark = pytest.mark.slow
 
+CLUSTER = "/admin/litefs_django/node/?status"
 RECEIVERS = """
 from litefs_django import signals
 for name in ("became_primary", "became_replica", "health_changed"):
@@ -113,6 +116,60 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     assert cluster.replica.fetch("POST", "/tag/?name=raft", b"").status == 200
     cluster.wait_equal()
     assert [node.tags() for node in listed] == [["post", "get", "raft"]] * 2
+
+
+@pytest.mark.parametrize("is_listed", [True, exhaustive(False)])
+def test_a_lease_without_a_host_name(make_cluster: MakeCluster, is_listed: bool) -> None:
+    """LiteFS's API then names no primary, whether the replica is connected or not."""
+    cluster = make_cluster(2, election="static", server="gunicorn", django={"PAGES": "all"})
+    primary, replica = use_own_litefs(cluster, {} if is_listed else None)
+    for node in (primary, replica):
+        # With this MAX_LAG, the lag does not show that the replica is disconnected.
+        node.litefs |= (node.listed if is_listed else {}) | {"METRICS": {}, "MAX_LAG": 3600}
+    cluster.start()
+    admin = Visitor()
+    admin.get(replica, "/admin/login/")
+    assert admin.post(replica, "/admin/login/", {"username": USERNAME, "password": PASSWORD}).status == 302
+    cluster.wait_equal()
+
+    assert "Healthy." in replica.succeed("litefs_status")
+    assert "replica-behind" not in replica.succeed("litefs_check", "--format=json")
+    assert replica.fetch("GET", "/litefs/readiness?lag=10s").status == 200
+    for node in (primary, replica):
+        assert "litefs_django_healthy 1.0" in node.fetch("GET", "/litefs/metrics").text
+        assert 'class="success"' in admin.get(node, CLUSTER).text
+
+    # The primary moves to a port that the replica's litefs.yml does not have.
+    primary.stop()
+    (port,) = free_ports(1)
+    primary.litefs["HTTP_PORT"] = primary.listed["NODES"]["node1"]["HTTP_PORT"] = port
+    primary.start()
+    replica.kill_server()
+    replica.start_server()
+    replica.wait_ready()
+    message = "node2 is not connected to a primary."
+    # Each attempt to connect counts as a connection, for a moment.
+    cluster.wait_for(lambda: message in replica.run_command("litefs_status").stdout, "litefs_status says so")
+    cluster.wait_for(lambda: message in replica.run_command("litefs_check").stdout, "litefs_check says so")
+    cluster.wait_for(lambda: message in admin.get(replica, CLUSTER).text, "the admin says so")
+    cluster.wait_for(lambda: "replica-behind" in replica.fetch("GET", "/litefs/metrics").text, "the metrics say so")
+    assert replica.fetch("GET", "/litefs/readiness?lag=1ms").status == 503
+
+
+@pytest.mark.parametrize(("hostname", "with_replay"), [("web.internal", []), ("node2", ["server-unreachable"])])
+def test_a_host_name_that_differs_from_nodes(make_cluster: MakeCluster, hostname: str, with_replay: list[str]) -> None:
+    cluster = make_cluster(2, election="static")
+    primary, replica = use_own_litefs(cluster)
+    cluster.start(nodes=[primary])
+    replica.yml["lease"]["hostname"] = hostname
+    replica.start()
+    cluster.wait_for(replica.is_serving, "the replica is in sync")
+    for node in (primary, replica):
+        node.litefs = node.listed
+        (problem,) = cluster_status(node.settings).problems
+        assert problem.message.startswith("node2 replicates, but cannot send requests")
+        assert "lease.hostname" in problem.hint
+        assert problems(node, FORWARDING="replay") == with_replay
 
 
 @pytest.mark.exhaustive

@@ -73,10 +73,10 @@ def followed_name(settings: LiteFSSettings, mount: LiteFSMount) -> str | None:
     return primary.name if primary else name
 
 
-def missing_route(settings: LiteFSSettings, primary: Node) -> str:
-    """Return the fix if requests cannot be sent to this primary, otherwise ""."""
-    if primary.name == settings.cluster.this_name:
-        return "LiteFS reports this node's own name. Set lease.hostname in litefs.yml to the primary's name."
+def missing_route(settings: LiteFSSettings, primary: Node, replica: str = "") -> str:
+    """Return the fix if `replica`, by default this node, cannot send requests to this primary, otherwise ""."""
+    if primary.name == (replica or settings.cluster.this_name):
+        return "LiteFS reports the replica's own name. Set lease.hostname in litefs.yml to the primary's name."
     is_named = validators.is_node_name(primary.name)
     routes = {"forward": primary.url, "redirect": primary.public_url, "replay": is_named}
     if routes[settings.forwarding]:
@@ -84,7 +84,7 @@ def missing_route(settings: LiteFSSettings, primary: Node) -> str:
     if not is_named and settings.forwarding == "replay":
         return "Set lease.hostname in litefs.yml to the id of the primary's machine."
     if settings.cluster.is_listed:
-        return 'Add it to LITEFS["NODES"].'
+        return 'Add it to LITEFS["NODES"], or set lease.hostname in litefs.yml to its name there.'
     if not is_named:
         return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, without {name}, like 'http://primary:8000'."
     return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, like 'http://{name}:8000'."

@@ -163,9 +163,16 @@ class LiteFSClient:
         """Return True if LiteFS waits for readers with a transaction from a primary."""
         return any(b"litefs.(*Store).processLTXStreamFrame" in stack for stack in self._find_lock_waits())
 
+    def is_following(self) -> bool:
+        """Return True if this replica follows a primary. /info cannot tell if a static lease has no `hostname`."""
+        return bool(self._find_goroutines(b"litefs.(*Store).monitorLeaseAsReplica"))
+
     def _find_lock_waits(self) -> list[bytes]:
+        return self._find_goroutines(b"litefs.(*DB).AcquireWriteLock")
+
+    def _find_goroutines(self, function: bytes) -> list[bytes]:
         _, goroutines = self._request("GET", "/debug/pprof/goroutine?debug=1")
-        return [stack for stack in goroutines.split(b"\n\n") if b"litefs.(*DB).AcquireWriteLock" in stack]
+        return [stack for stack in goroutines.split(b"\n\n") if function in stack]
 
     def metrics(self) -> bytes:
         """Return LiteFS's metrics in Prometheus' text format."""

@@ -26,11 +26,13 @@ class Peers:
     """URLs of all data nodes by name: LiteFS's own or, with an `identity`, the other nodes' relays.
 
     If `idle` is a dictionary, `info` and `positions` keep their connections there: a TLS handshake costs more.
+    `fixed_primary` is the node that a replica follows if its lease names none.
     """
 
     urls: Mapping[str, str]
     identity: Identity | None = None
     idle: dict[str, deque[HTTPConnection]] | None = None
+    fixed_primary: str | None = None
 
     def client(self, name: str, timeout: float = 2.0) -> LiteFSClient:
         """Return a client for the LiteFS of a node. Raise KeyError if there is no such node."""
@@ -53,7 +55,7 @@ def peers_from_settings(settings: LiteFSSettings) -> Peers:
     """Return the data nodes in LITEFS["NODES"]. Raft requires the extra "raft" (`missing_extra`)."""
     nodes = settings.cluster.data_nodes
     if not settings.has_relay:
-        return Peers({node.name: node.http_url for node in nodes})
+        return Peers({node.name: node.http_url for node in nodes}, fixed_primary=settings.cluster.primary)
     from litefs_django._litefs.config.generate import ConfigGenerator
     from litefs_django._litefs.peers.certificates import issue
 
@@ -114,7 +116,14 @@ def ask_all_nodes(peers: Peers, names: Sequence[str], timeout: float = 2.0) -> l
 
     The primary's positions are read again after all others, so that no replica appears to be ahead of it.
     """
-    reports = _reports(peers, names, _ask, timeout)
+
+    def ask(client: LiteFSClient, name: str) -> NodeReport:
+        info = client.info()
+        if peers.fixed_primary and not info.is_primary and info.primary is None and client.is_following():
+            info = replace(info, primary=peers.fixed_primary)
+        return NodeReport(name=name, info=info, lag=client.lag(), positions=client.positions())
+
+    reports = _reports(peers, names, ask, timeout)
     primaries = [name for name, report in reports.items() if report.is_primary]
 
     def update_positions(client: LiteFSClient, name: str) -> NodeReport:
@@ -122,10 +131,6 @@ def ask_all_nodes(peers: Peers, names: Sequence[str], timeout: float = 2.0) -> l
 
     updated = reports | _reports(peers, primaries, update_positions, timeout)
     return list(updated.values())
-
-
-def _ask(client: LiteFSClient, name: str) -> NodeReport:
-    return NodeReport(name=name, info=client.info(), lag=client.lag(), positions=client.positions())
 
 
 def _reports(

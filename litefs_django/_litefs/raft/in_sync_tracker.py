@@ -18,6 +18,7 @@ from litefs_django._litefs.raft.own_positions import OwnPositions
 from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.system.atomic_file import reserve_space, write_atomically
+from litefs_django._litefs.system.log_format import AS_EVENT
 
 logger = logging.getLogger(__name__)
 
@@ -237,7 +238,7 @@ class InSyncTracker:
         if await self._update(replace(new, version=old.version + 1)):
             self._updated_at = time.monotonic()
             for name in sorted(set(old.nodes) ^ set(new.nodes)):
-                logger.info("%s is %s", name, "in sync" if name in new.nodes else "no longer in sync")
+                logger.info("%s is %s", name, "in sync" if name in new.nodes else "no longer in sync", extra=AS_EVENT)
 
     def _is_update_due(self, old: InSync, new: InSync) -> bool:
         if new.nodes != old.nodes or new.stored_by != old.stored_by:

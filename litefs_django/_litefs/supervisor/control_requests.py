@@ -38,6 +38,7 @@ from litefs_django._litefs.supervisor.watches.backup_delays import BackupDelayWa
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
 from litefs_django._litefs.system.file_lock import is_migrating
+from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -163,7 +164,7 @@ class ControlRequests:
         except LiteFSError as error:
             logger.error(str(error))
             raise
-        logger.info(result)
+        logger.info(result, extra=AS_EVENT)
         if request.get("migrates"):
             self.cycle.migrated_at = time.monotonic()
         if not is_automatic and self.config.has_relay:

@@ -45,6 +45,7 @@ from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.system import host_names, readers_file, write_counters
+from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
@@ -166,7 +167,8 @@ class Supervisor:
             while True:
                 if status != logged:
                     logged = status
-                    logger.info(status)
+                    # While the application runs, the status is this node's role. Other ones are only steps.
+                    logger.info(status, extra=AS_EVENT if self._app.is_serving else None)
                 try:
                     interruption = self._tick()
                 except Exception as error:

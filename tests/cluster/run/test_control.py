@@ -52,7 +52,9 @@ def test_status(static_pair: list[Node]) -> None:
     assert 0 < status.pop("uptime") < 60
     assert status.pop("free_space") > 0
     assert status.pop("seconds_without_primary") > 0  # before it was the primary
-    assert "application running, this node is the primary" in [text for _, text in status.pop("events")]
+    events = [text for _, text in status.pop("events")]
+    assert "application running, this node is the primary" in events
+    assert not [text for text in events if text.startswith("waiting")]
     assert status.pop("time") == pytest.approx(time.time(), abs=60)
     expected = {
         "node": "node1",

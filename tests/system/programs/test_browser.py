@@ -170,6 +170,13 @@ class Browser:
 
 LIST = "/admin/board/message/"
 CLUSTER = "/admin/litefs_django/node/"
+FITS_WITH_LONG_NAMES = """
+const texts = document.createTreeWalker(document.getElementById("litefs-cluster"), NodeFilter.SHOW_TEXT);
+while (texts.nextNode()) {
+    texts.currentNode.data = texts.currentNode.data.replace(/node\\d/g, "n".repeat(63));
+}
+return [...document.querySelectorAll("html, .results")].every(each => each.scrollWidth <= each.clientWidth);
+"""
 TAB, ENTER = "\ue004", "\ue007"  # WebDriver's codes of the keys
 
 
@@ -240,9 +247,21 @@ def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
     with browser.next_page():
         browser.press(ENTER)
     wait_until(lambda: browser.primary() == replica.name, "the page shows the new primary")
+    browser.chrome.set_window_size(1280, 800)
+    assert browser.chrome.execute_script(FITS_WITH_LONG_NAMES)
     browser.chrome.set_window_size(390, 800)
     assert browser.chrome.execute_script("return document.documentElement.scrollWidth <= innerWidth")
     assert browser.errors() == []
+
+    # The server does not answer, as during a failover. No request fails, so only the age can end the green state.
+    browser.wait_for_text("All nodes are healthy.")
+    with other.paused("worker"):
+        browser.wait_for_text("This page is out of date")
+        text = browser.find("body").text
+        assert browser.find("[alt=Yes]").value_of_css_property("filter") == "grayscale(1)"
+    assert "All nodes are healthy." not in text
+    assert re.search(r"Checked at [\d:]+, [6-9] s ago\.", text)
+    browser.wait_for_text("All nodes are healthy.")
 
     replica.kill("all")
     browser.wait_for_text("no answer")
@@ -256,7 +275,7 @@ def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
     browser.open(other, CLUSTER)
     text = browser.find("body").text
     assert "manage.py collectstatic" in text
-    assert "the last update failed" not in text
+    assert "out of date" not in text
     browser.submit("[href='?status']")
     browser.wait_for_text("All nodes are healthy.")
 

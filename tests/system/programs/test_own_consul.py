@@ -8,6 +8,8 @@ from contextlib import closing
 import pytest
 from django.db import OperationalError
 
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.status import cluster_status
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.endpoint import Endpoint
@@ -46,6 +48,19 @@ def test_machines_come_and_go(make_cluster: MakeCluster, count: int, server: str
     print(f"{len(traffic.acknowledged())} of {len(traffic.writes())} writes acknowledged, {len(traffic.lost)} lost")
     status = next(node for node in cluster.answering if node is not cluster.primary).report()
     assert (status["healthy"], status["nodes"][1]["name"]) == (True, cluster.primary.name)
+
+
+def test_the_machine_name_differs_from_nodes(make_cluster: MakeCluster) -> None:
+    """Without lease.hostname, LiteFS uses the name of the machine."""
+    cluster = make_cluster(2, election="consul")
+    primary, replica = use_own_litefs(cluster)
+    del primary.yml["lease"]["hostname"]
+    cluster.start(nodes=[primary])
+    replica.start()
+    cluster.wait_for(replica.is_serving, "the replica is in sync")
+    for keys, expected in (({}, ["server-unreachable"]), ({"FORWARDING": "replay"}, [])):
+        settings = parse_settings(replica.listed | keys, {"default": "db.sqlite3"})
+        assert [problem.id for problem in cluster_status(settings).problems] == expected
 
 
 def execute(node: Node, sql: str) -> list[object]:

@@ -15,6 +15,7 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.processes.repair_obstacles import CurrentObstacle, ObstacleFinder
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.paths import exists
 
 logger = logging.getLogger(__name__)
@@ -185,7 +186,7 @@ class DatabaseRepair(Watch):
             return self._obstacle.text if self.is_damaged else None
         # LiteFS mounts only after it has checked each database.
         if self._has_restarted_for_damage:
-            logger.info("LiteFS has repaired the database when it started")
+            logger.info("LiteFS has repaired the database when it started", extra=AS_EVENT)
         self.findings.clear_refusal()
         self._has_restarted_for_damage = False
         if self.is_copying:
@@ -213,7 +214,7 @@ class DatabaseRepair(Watch):
         if not report.is_synced:
             return self._obstacles.for_copying()
         self._damaged.finish()
-        logger.info("copied the databases from the primary; you can delete %s", self._damaged.directory)
+        logger.info("copied the databases from the primary; you can delete %s", self._damaged.directory, extra=AS_EVENT)
         self._kill(run)
         return None
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from litefs_django._litefs.supervisor.processes.routine_lines import RoutineLines
-from litefs_django._litefs.system.log_format import LevelFormatter
+from litefs_django._litefs.system.log_format import EVENT_MARK, LevelFormatter
 from litefs_django._litefs.system.threads import Loop
 
 _MAX_LINE = 65536  # longer lines are split, to bound memory
@@ -46,9 +46,9 @@ class _Source:
 class Output:
     """Writes to stderr in a thread, so that a blocked stderr does not block the supervisor.
 
-    `node` is this node's name. `log_handler` writes the supervisor's own log. `events` are the latest lines of the
-    supervisor and the lease process, with their times. LiteFS's routine lines get the level DEBUG. They are written
-    only to the journal, whose readers can filter them, or if `is_verbose`.
+    `node` is this node's name. `log_handler` writes the supervisor's own log. `events` are the latest warnings,
+    errors and AS_EVENT lines of the supervisor and the lease process, with their times. LiteFS's routine lines get the
+    level DEBUG. They are written only to the journal, whose readers can filter them, or if `is_verbose`.
     """
 
     def __init__(self, node: str, stderr: int = 2, *, is_verbose: bool = False) -> None:
@@ -106,13 +106,23 @@ class Output:
             if not self._shows_routine:
                 return b""
             level = "DEBUG"
-        if name in _EVENT_SOURCES:
+        if name in _EVENT_SOURCES and text.startswith(EVENT_MARK):
+            text = text.removeprefix(EVENT_MARK)
             self.events.append((now, text[:_MAX_EVENT]))
+        elif name in _EVENT_SOURCES and level not in ("DEBUG", "INFO"):
+            self._add_warning(now, text[:_MAX_EVENT])
         if self._is_journal:
             start = f"<{_PRIORITIES[level]}>"
         else:
             start = f"{datetime.fromtimestamp(now).astimezone().isoformat(' ', 'milliseconds')} {level} "
         return f"{start}{self._node} {name} | {text}\n".encode()
+
+    def _add_warning(self, now: float, text: str) -> None:
+        """Keep only the last repetition, so that retries do not displace the other events."""
+        if text.startswith(" "):  # a frame of a traceback
+            return
+        earlier = [event for event in self.events if event[1] != text]
+        self.events = deque([*earlier, (now, text)], _EVENTS)
 
 
 class _PipeHandler(logging.Handler):

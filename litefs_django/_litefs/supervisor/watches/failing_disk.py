@@ -13,6 +13,7 @@ from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches import activity
+from litefs_django._litefs.system.log_format import AS_EVENT
 
 logger = logging.getLogger(__name__)
 
@@ -110,4 +111,4 @@ class FailingDiskWatch(Watch):
         if self.problem:
             logger.error(self.problem)
         else:
-            logger.info("the disk works again")
+            logger.info("the disk works again", extra=AS_EVENT)

@@ -13,6 +13,7 @@ from litefs_django._litefs.supervisor.other_primary import has_better_server
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.threads import call_for_each
 
 logger = logging.getLogger(__name__)
@@ -110,7 +111,7 @@ class StalledReplicaWatch(Watch):
         self._positions = None
         self._factor = 1
         if self._is_stalled:
-            logger.info("this replica no longer counts as stalled, passing the readiness check")
+            logger.info("this replica no longer counts as stalled, passing the readiness check", extra=AS_EVENT)
             self._is_stalled = False
             self._publish(False)
 

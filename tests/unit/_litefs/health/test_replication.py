@@ -60,7 +60,6 @@ def without_info(report: NodeReport, **changes: Any) -> NodeReport:
     ("replica", "expected"),
     [
         (without_info(REPLICA, primary=None), "b is not connected to a primary."),
-        (without_info(REPLICA, primary="c"), "b follows c, but a is primary."),
         (without_info(REPLICA, cluster_id="LFSC2"), "The nodes belong to different clusters: LFSC1, LFSC2."),
         (replace(REPLICA, lag=None), "b has not been in sync since its LiteFS started."),
         (replace(REPLICA, lag=10.1), "b lags 10.1 s behind (MAX_LAG is 10 s)."),
@@ -137,6 +136,23 @@ def test_primary_that_does_not_answer(
     settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
     *_, problem = replication_problems(Facts(settings, reports, {"a": SupervisorStatus.read({"lease": lease})}))
     assert problem.message == expected
+
+
+@pytest.mark.parametrize(
+    ("litefs", "followed", "lag", "expected"),
+    [
+        (STATIC, "c", 0.5, "b follows c, but a is primary."),
+        (CONSUL, "other", 0.5, "b follows other, but a is primary."),
+        (RAFT, "other", 0.5, "b follows other, but a is primary."),
+        (STATIC, "other", 99.0, "b follows other, but a is primary."),
+        (STATIC, "other", 0.5, "b replicates, but cannot send requests to the primary, which LiteFS calls 'other'."),
+    ],
+)
+def test_another_name_of_the_primary(litefs: dict[str, Any], followed: str, lag: float, expected: str) -> None:
+    nodes = {**TWO_NODES["NODES"], "c": {"ADDRESS": "10.0.0.3"}}
+    settings = parse_settings({"NODE": "a", "NODES": nodes, **litefs}, {})
+    replica = without_info(replace(REPLICA, lag=lag), primary=followed)
+    assert next(replication_problems(Facts(settings, [PRIMARY, replica]))).message == expected
 
 
 def test_two_primaries() -> None:

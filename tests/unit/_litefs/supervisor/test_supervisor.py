@@ -30,6 +30,7 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, 
 from litefs_django._litefs.supervisor.processes.on_primary import CommandRunner, OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
+from litefs_django._litefs.system.log_format import AS_EVENT
 from tests.support.machine import wait_until
 
 IGNORE_SIGTERM = (
@@ -182,6 +183,21 @@ class TestOutput:
             "<3>web1 litefs_run | Traceback (most recent call last):",
         ]
         assert lines[-1] == "<3>web1 litefs_run | ValueError: a bug"
+
+    def test_events(self, printed: Printed) -> None:
+        """Steps are left out, and a repeated warning does not displace the others."""
+        output, read = printed
+        logger = logging.getLogger("tests.events")
+        logger.setLevel(logging.INFO)
+        logger.addHandler(output.log_handler)
+        logger.info("primary", extra=AS_EVENT)
+        for number in range(60):
+            logger.info("waiting (%d s)", number)
+            logger.warning("exited")
+        logger.error("internal error\n  File")
+        logger.info("primary", extra=AS_EVENT)
+        wait_until(lambda: read().count("INFO web1 litefs_run | primary") == 2, "all lines are written")
+        assert [text for _, text in output.events] == ["primary", "exited", "internal error", "primary"]
 
     def test_log_never_blocks(self) -> None:
         reader, writer = os.pipe()
