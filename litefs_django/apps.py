@@ -12,8 +12,10 @@ class LiteFSConfig(AppConfig):
 
     def ready(self) -> None:
         # These imports read the settings.
-        from litefs_django import checks, conf  # noqa: F401  # importing checks registers them
+        from litefs_django import checks, conf  # importing checks registers them
 
+        if conf.is_loaded_by_server():
+            checks.configuration.refuse_disabled_node()
         conf.prepare_tests()
         conf.hide_alert_urls()
         post_migrate.connect(_finish_migrating, sender=self)

@@ -115,6 +115,12 @@ def _is_called_by_test_runner() -> bool:
     return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in wanted for frame in frames)
 
 
+def is_loaded_by_server() -> bool:
+    """Return True if wsgi.py or asgi.py is setting Django up. With runserver, manage.py has done that before."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+    return any(name.rpartition(".")[2] in ("wsgi", "asgi") for name in modules)
+
+
 def _is_in_test_environment() -> bool:
     # A test environment has imported this module. Importing it here would be slow.
     test_utils = sys.modules.get("django.test.utils")

@@ -23,13 +23,13 @@ from django.core.files.storage import FileSystemStorage, Storage, default_storag
 from django.db.models import FileField
 from django.utils.module_loading import import_string
 
-from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, cluster_settings, own_litefs_settings, valid_settings
-from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.configuration import engine_hint, other_sqlite_files
+from litefs_django.checks.setups import SHARES_MEDIA_ROOT as SHARES_MEDIA_ROOT
+from litefs_django.checks.setups import Setup, current_setup
+from litefs_django.checks.setups import nodes_litefs as nodes_litefs
 from litefs_django.checks.uses import cache_user
-
-SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
 
 
 @check("project", cluster_settings, deploy=True)
@@ -54,7 +54,7 @@ def check_shared_databases(configured: LiteFSSettings) -> Iterator[CheckMessage]
             yield Error(
                 f'DATABASES["{alias}"]["NAME"]: {str(database["NAME"])!r} is in a shared directory. SQLite cannot '
                 "write there, because the nodes share only whole files, and no locks.",
-                hint=f"To replicate it, use the ENGINE {conf.ENGINE!r}. Otherwise, move it to a local directory.",
+                hint=f"{engine_hint(alias)} If each node may have its own data, move it to a local directory.",
                 id="litefs_django.E061",
             )
 
@@ -68,7 +68,8 @@ def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
         yield Warning(
             f'CACHES["{alias}"]["BACKEND"]: {backend!r} is local to each {_owner(has_one_node)}: the others do not see '
             f"what it stores, counts or deletes. {user} uses this cache.",
-            hint="For shared data (throttling, locks), use Redis, Memcached or litefs_django.cache.DatabaseCache. "
+            hint="For shared data (throttling, locks), use litefs_django.cache.DatabaseCache with createcachetable, or "
+            "one Redis or Memcached for all nodes. "
             f"If each {_owner(has_one_node)} may have its own cache, because its keys change with the data, silence "
             '"litefs_django.W004".',
             id="litefs_django.W004",
@@ -88,24 +89,38 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 def upload_warnings() -> Iterator[CheckMessage]:
     keys = _free_directory_names()
     entries: dict[str, str] = {}
-    can_share = own_litefs_settings() is None
+    setup = current_setup()
     for name, storage in local_storages().items():
-        if can_share and is_shared(storage.location):
+        if setup is not Setup.OWN_LITEFS and is_shared(storage.location):
             continue
         backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
         path = os.path.abspath(storage.location)
-        if path not in entries:
-            entries[path] = f'"{next(keys)}": {json.dumps(path)}'
-        if can_share:
-            fix = f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"].'
-        else:
+        if setup.uses_deploy:
+            fix = "Change nothing here: litefs_deploy shares the uploads, or prints the lines that do."
+        elif setup is Setup.OWN_LITEFS:
             fix = "Let the nodes share the files: use DatabaseStorage (see 'Files' in the documentation), or a bucket."
+        elif Path.cwd().is_relative_to(path):  # as without MEDIA_ROOT; a mount would hide the project
+            fix = "Give the uploads a directory of their own, such as a MEDIA_ROOT, and run this check again."
+        else:
+            if path not in entries:
+                entries[path] = f'"{next(keys)}": {_as_code(Path(path))}'
+            fix = f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"].'
         yield Warning(
             f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
             hint=f'{fix} If they already do, silence "litefs_django.W006".',
             id="litefs_django.W006",
         )
+
+
+def _as_code(path: Path) -> str:
+    """Return an expression for the settings. The nodes may have the project in another place than this computer."""
+    if path == Path(settings.MEDIA_ROOT or ""):
+        return "MEDIA_ROOT"
+    base = getattr(settings, "BASE_DIR", None)
+    if isinstance(base, Path) and path.is_relative_to(base):
+        return f"BASE_DIR / {json.dumps(path.relative_to(base).as_posix())}"
+    return json.dumps(str(path))
 
 
 def _free_directory_names() -> Iterator[str]:
@@ -185,11 +200,6 @@ def local_storages() -> dict[str, Any]:
         if storage is not default_storage and isinstance(storage, FileSystemStorage) and storage not in found.values():
             found[name] = storage
     return found
-
-
-def nodes_litefs() -> Mapping[str, Any]:
-    """Return the setting LITEFS. A deploy's checks run with LiteFS disabled, and keep it under another name."""
-    return getattr(settings, "ONLINE_LITEFS", None) or getattr(settings, "LITEFS", {})
 
 
 def is_shared(path: str | Path) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterator
+import socket
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -17,7 +19,7 @@ from litefs_django._litefs.config.directories import overlap, real_mount_path
 from litefs_django._litefs.config.own_litefs import SETUP_HINT
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SettingsError
+from litefs_django._litefs.errors import LiteFSError, SettingsError
 from litefs_django.checks.base import (
     as_error,
     check,
@@ -26,6 +28,7 @@ from litefs_django.checks.base import (
     own_litefs_settings,
     valid_settings,
 )
+from litefs_django.checks.setups import Setup, current_setup
 from litefs_django.db.backends.sqlite3.base import validate_options
 from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
 
@@ -72,16 +75,43 @@ def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
 
 @check("settings", _is_disabled)
 def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
-    """Warn if LiteFS is disabled on a machine where it serves the database (W025)."""
+    """Warn if LiteFS is disabled on a machine that is one of several NODES (W130), or has the mount (W025).
+
+    An error would stop runserver and migrate on a developer's computer whose NODE has a default.
+    """
     if conf.is_test_run():
+        return
+    hint = 'On a node, LITEFS["ENABLED"] must be True. If it is "not DEBUG", set DEBUG = False.'
+    if name := _listed_name():
+        yield Warning(
+            f'This machine is {name!r} of LITEFS["NODES"], but LITEFS["ENABLED"] is False. So it uses a database of '
+            "its own, which the other nodes never see.",
+            hint=f'{hint} On a development computer, LITEFS["NODE"] must not name a node.',
+            id="litefs_django.W130",
+        )
         return
     for alias, path in conf.files_on_mounts(conf.databases()).items():
         yield Warning(
             f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this machine uses '
             f"{str(conf.plain_file_path(path))!r} as a plain SQLite file.",
-            hint='On a node, LITEFS["ENABLED"] must be True, also with DEBUG.',
+            hint=hint,
             id="litefs_django.W025",
         )
+
+
+def _listed_name() -> str:
+    """Return this machine's name if NODES lists it beside others, or "". The settings may be invalid."""
+    litefs = getattr(settings, "LITEFS", {})
+    nodes = litefs.get("NODES")
+    name = str(litefs.get("NODE") or socket.gethostname())
+    return name if isinstance(nodes, Mapping) and len(nodes) > 1 and name in nodes else ""
+
+
+def refuse_disabled_node() -> None:
+    """Raise LiteFSError if a server on this node would use a database of its own."""
+    for message in check_disabled_node(None):
+        if not message.is_silenced():
+            raise LiteFSError(f"The server does not start. ({message.id}) {message.msg} {message.hint}")
 
 
 @check("settings", own_litefs_settings)
@@ -101,10 +131,14 @@ def check_voters(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about an even number of Raft nodes (W040). Nodes that only read need not vote."""
     count = len(configured.cluster.nodes)
     if configured.has_lease_process and count % 2 == 0 and all(node.priority for node in configured.cluster.data_nodes):
+        if current_setup() is Setup.DEPLOYED:
+            hint = 'Add a machine to LITEFS_DEPLOY["MACHINES"]. If "WITNESSES" lists it, too, it stores no data.'
+        else:
+            hint = 'Add a node, or a witness ("WITNESS": True), which votes but stores no data.'
         yield Warning(
             f'LITEFS["NODES"]: Raft needs a majority, so {count} nodes tolerate no more failures ({count // 2 - 1}) '
             f"than {count - 1}.",
-            hint='Add a node, or a witness ("WITNESS": True), which votes but stores no data.',
+            hint=hint,
             id="litefs_django.W040",
         )
 
@@ -177,10 +211,21 @@ def engine_warnings() -> Iterator[CheckMessage]:
     for alias, database in other_sqlite_files().items():
         yield Warning(
             f'DATABASES["{alias}"]["ENGINE"]: {database["ENGINE"]!r} is not replicated, so each node has its own data.',
-            hint=f"Use {conf.ENGINE!r}, or a backend that extends it. If each node may have its own data, silence "
-            '"litefs_django.W001".',
+            hint=f'{engine_hint(alias)} If each node may have its own data, silence "litefs_django.W001".',
             id="litefs_django.W001",
         )
+
+
+def engine_hint(alias: str) -> str:
+    """Return how to replicate a database. ENGINE alone is not enough: LiteFS takes only a file name."""
+    setup = current_setup()
+    if setup is Setup.BEFORE_DEPLOY:
+        return "Change nothing here: litefs_deploy replicates it, or prints the line that does."
+    if setup is Setup.OWN_LITEFS and alias in conf.unguarded_files():
+        return SETUP_HINT
+    values = {"ENGINE": conf.ENGINE, "NAME": Path(settings.DATABASES[alias].get("NAME") or alias).name}
+    place = "litefs_settings.py" if setup is Setup.DEPLOYED else "the settings"
+    return f'Add DATABASES["{alias}"] |= {json.dumps(values)} to {place}, and copy its data with litefs_import.'
 
 
 @check("settings", valid_settings)

@@ -30,6 +30,7 @@ from litefs_django.checks.other_packages import (
     package_warnings,
     scheduler_warnings,
 )
+from litefs_django.checks.setups import Setup, current_setup
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
@@ -145,8 +146,22 @@ def _find_data_directories() -> Iterator[CheckMessage]:
                 yield Warning(
                     f"{str(directory)!r} contains a database, and also {', '.join(map(repr, names))}. LiteFS "
                     "replicates only the database.",
-                    hint='If the site writes files there, list the directories in "SHARED_DIRECTORIES".',
+                    hint=_sharing_hint(),
                 )
+
+
+def _sharing_hint() -> str:
+    setup = current_setup()
+    if setup is Setup.OWN_LITEFS:
+        return "If the site writes files there, store them with DatabaseStorage, or on a disk that all nodes mount."
+    setting = "LITEFS_DEPLOY" if setup.uses_deploy else "LITEFS"
+    return f'If the site writes files there, list the directories in {setting}["SHARED_DIRECTORIES"].'
+
+
+def _backup_hint() -> str:
+    if current_setup() is Setup.OWN_LITEFS:
+        return "Make backups with litefs_export."
+    return 'Make backups with LITEFS["BACKUP"] or litefs_export.'
 
 
 def _data_directories() -> list[Path]:
@@ -173,7 +188,7 @@ def _find_other_directories() -> Iterator[CheckMessage]:
     if found:
         yield Warning(
             f"LiteFS does not replicate the directories of these settings: {', '.join(found)}",
-            hint='If the site writes files there, list the directories in "SHARED_DIRECTORIES".',
+            hint=_sharing_hint(),
         )
 
 
@@ -198,6 +213,10 @@ def _find_local_servers() -> Iterator[CheckMessage]:
 def _find_secret_key() -> Iterator[CheckMessage]:
     """Find the file in which a site has stored a generated SECRET_KEY."""
     key = force_bytes(settings.SECRET_KEY)
+    if current_setup().uses_deploy:  # the machines do not use that file's key
+        hint = "To keep this key, set it as SECRET_KEY in .env.production."
+    else:
+        hint = "Copy the file to all nodes before you start them."
     for path in _project_files():
         with suppress(OSError):
             # A newline may follow.
@@ -205,7 +224,7 @@ def _find_secret_key() -> Iterator[CheckMessage]:
                 yield Warning(
                     f"SECRET_KEY: the site reads it from {str(path)!r}. With another key on each node, visitors are "
                     "logged out again and again.",
-                    hint="Copy the file to all nodes before you start them.",
+                    hint=hint,
                 )
 
 
@@ -216,8 +235,7 @@ def _find_old_databases() -> Iterator[CheckMessage]:
             yield Warning(
                 f'DATABASES["{alias}"]: {str(path)!r} is not the database on LiteFS. A backup job that copies it '
                 "copies old data, without an error.",
-                hint="If you have not imported it yet, run litefs_import. Then rename it. Make backups with BACKUP or "
-                "litefs_export.",
+                hint=f"If you have not imported it yet, run litefs_import. Then rename it. {_backup_hint()}",
             )
 
 
@@ -228,15 +246,19 @@ def _find_cron_jobs() -> Iterator[CheckMessage]:
         words = re.split(r"[\s'\";&|<>]+", line)
         command = re.search(r"manage\.py +(?!litefs_)([a-z]\w*)", line)
         if command and base in line:
+            if current_setup().uses_deploy:
+                hint = f'List {command[1]!r} with its arguments and its time in LITEFS_DEPLOY["SCHEDULE"].'
+            else:
+                hint = f"Install the line on all nodes, with: manage.py litefs_on_primary {command[1]}"
             yield Warning(
                 f"{crontab} runs {command[0]!r} on this machine only. If it writes, it fails on a replica.",
-                hint=f"Install the line on all nodes, with: manage.py litefs_on_primary {command[1]}",
+                hint=hint,
             )
         for path in _database_files():
             if str(path) in words or (base in line and path.name in words):
                 yield Warning(
                     f"{crontab} uses {str(path)!r}, which no longer changes once the site is on LiteFS.",
-                    hint="Make backups with BACKUP or litefs_export.",
+                    hint=_backup_hint(),
                 )
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
+from django.core.management import get_commands
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django.deploy.common.subcommands import SUBCOMMANDS, word_for
@@ -119,6 +120,8 @@ class Parser(CommandParser):
     def _refuse_mistyped(self, word: str, rest: list[str]) -> None:
         if not re.fullmatch(r"[\w-]+", word):  # a domain has a dot
             return
+        if word in get_commands():
+            self.error(f"There is no subcommand {word!r}. To run it on the primary: `litefs_deploy manage {word}`")
         synonyms = {flag.removeprefix("--"): word_for(flag) for flag in SUBCOMMANDS} | {"revert": "rollback"}
         if close := get_close_matches(synonyms.get(word, word.lower()), _FLAGS, n=1):
             self.error(f"There is no subcommand {word!r}. Did you mean `litefs_deploy {close[0]}`?")

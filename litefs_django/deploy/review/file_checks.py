@@ -115,18 +115,43 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
             yield _as_lost_storage(project, place, path)
     written = project.written_paths.items()
     others = {place: path for place, path in written if not project.keeps(path) and path not in storages.values()}
-    for place in [place for place, path in others.items() if path.suffix in DATABASE_EXTENSIONS]:
-        path = others.pop(place)
-        message = f"{place}: each release would begin with an empty {project.name(path)}."
-        is_url = any(it == place and text.startswith("sqlite:///") for _, it, text in project.loaded.texts())
-        value = f"sqlite:///data/{path.name}" if is_url else f"data/{path.name}"
-        lines = [f"{place} = {json.dumps(value)}", adding(project, "DIRECTORIES", [project.path("data")])]
-        yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
+    databases = {place: path for _, place, path in project.named_paths() if path.suffix in DATABASE_EXTENSIONS}
+    for place in list(others):
+        if place.startswith("HUEY["):
+            del others[place]
+            yield _as_lost_queue(project, place)
+        elif place in databases:
+            yield _as_lost_database(project, place, databases[place], others.pop(place))
     local = {place: path for place, path in others.items() if project.is_local_data(place)}
     if shared := {place: path for place, path in others.items() if place not in local}:
         yield _as_lost_files(project, shared, "SHARED_DIRECTORIES", "To share the files and back them up")
     if local:
         yield _as_lost_files(project, local, "DIRECTORIES", "To let each machine keep its own")
+
+
+def _as_lost_queue(project: Project, place: str) -> Finding:
+    message = f"{place}: Huey's queue would be on one machine only, and each release would begin without its tasks."
+    lines = ['HUEY["huey_class"] = "litefs_django.huey.DatabaseHuey"', f"del {place}"]
+    return Finding("E112", message, f"Keep it in the database. With huey>=3.5.5, add to {project.file}:", lines)
+
+
+def _as_lost_database(project: Project, place: str, path: Path, written: Path) -> Finding:
+    """`written` is the file itself, or its directory if that has nothing of the release."""
+    message = f"{place}: each release would begin with an empty {project.name(path)}."
+    if project.is_cluster:
+        hint = (
+            "Keep this data in a database of DATABASES, or in a service that all machines reach. Only if each machine "
+            'may have other data, give the file a directory of its own, and list that in "DIRECTORIES".'
+        )
+        return Finding("E112", message, hint)
+    lines = []
+    if written == path:
+        written = project.path("data")
+        is_url = any(it == place and text.startswith("sqlite:///") for _, it, text in project.loaded.texts())
+        value = f"sqlite:///data/{path.name}" if is_url else f"data/{path.name}"
+        lines.append(f"{place} = {json.dumps(value)}")
+    lines.append(adding(project, "DIRECTORIES", [written]))
+    return Finding("E112", message, f"Keep it in a directory that outlives releases. Add to {project.file}:", lines)
 
 
 def _as_lost_files(project: Project, paths: Mapping[str, Path], key: str, purpose: str) -> Finding:
@@ -142,7 +167,7 @@ def check_kept(project: Project) -> Iterator[Finding]:
         seeds = [path for path in seeds if not project.shares(path)]
         if seeds:
             limit += f" A deploy does not update {listing(map(project.name, seeds))}."
-        hint = 'List a directory whose files must not be lost in "SHARED_DIRECTORIES" instead.'
+        hint = 'List a directory whose files must not be lost in "SHARED_DIRECTORIES" instead, unless SQLite uses it.'
         hint += " Only the site's own views can serve these files, and not under STATIC_URL."
         if any(place.startswith("HUEY") for place in project.written_paths):
             hint += " For Huey's queue, use litefs_django.huey.DatabaseHuey."
@@ -183,14 +208,15 @@ def check_assets(project: Project, uncollected: Collection[str], missing: Mappin
     sources = project.static_directories  # E111 has the files there that only the release lacks
     names = {name for name in {*uncollected, *missing} if not any(os.path.isfile(it / name) for it in sources)}
     if collected := {name for name in names if os.path.isfile(static_root / name)}:
-        yield _as_uncollected(project, static_root, collected)
+        yield _as_uncollected(project, static_root, collected, is_needed=not collected.isdisjoint(missing))
     if unbuilt := [f"{name} (for {missing[name]})" for name in names.intersection(missing) - collected]:
         hint = "Build them before each deploy. "
         hint += f'If git ignores them, add their directory to "INCLUDE" in {project.file}.'
         yield Finding("E113", f"Static files are missing: {listing(unbuilt)}.", hint)
 
 
-def _as_uncollected(project: Project, static_root: Path, names: Iterable[str]) -> Finding:
+def _as_uncollected(project: Project, static_root: Path, names: Iterable[str], *, is_needed: bool) -> Finding:
+    """`is_needed` is True if a visited page asks for one of these files."""
     name = project.name(static_root)
     message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(names)}."
     # As an entry of STATICFILES_DIRS, the directory would replace the apps' files with its old copies.
@@ -199,7 +225,8 @@ def _as_uncollected(project: Project, static_root: Path, names: Iterable[str]) -
             f"{name!r} also has old output of collectstatic, such as {copy}. Move the files that the site needs into "
             "an app's static/ or a directory in STATICFILES_DIRS, and delete the rest."
         )
-        return Finding("E113", message, hint)
+        # The files may be those of an app that the site no longer has.
+        return Finding("E113" if is_needed else "W132", message, hint)
     lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
     if any(project.files.left_out(static_root)):
         lines.append(adding(project, "INCLUDE", [static_root]))

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 
 _LISTED = 8
 _STOP_EACH_DEPLOY = ("E101", "E102", "E103")
+# With these, the release lacks files or has other settings, so its pages may fail.
+_CAUSES = ("E102", "E111", "E114", "E115")
+_EFFECT = "E126"
 
 
 @dataclass(frozen=True)
@@ -28,6 +31,14 @@ class Finding:
 
     def __str__(self) -> str:
         return "\n\t    ".join([f"({self.id}) {self.message}\n\tHINT: {self.hint}", *self.lines])
+
+
+def causes_first(findings: Iterable[Finding], *, is_first_deploy: bool) -> list[Finding]:
+    """Sort the findings. Leave the effects out only if their cause stops the deploy: they may have another one."""
+    ordered = sorted(findings, key=lambda each: (each.code not in _CAUSES, each.code == _EFFECT))
+    if any(each.code in _CAUSES and each.stops(is_first_deploy=is_first_deploy) for each in ordered):
+        return [each for each in ordered if each.code != _EFFECT]
+    return ordered
 
 
 def listing(names: Iterable[object]) -> str:

@@ -11,12 +11,12 @@ from itertools import filterfalse
 from pathlib import Path
 
 from litefs_django.checks.local_data_scan import LOCAL_SERVER
-from litefs_django.deploy import node_settings
+from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
-from litefs_django.deploy.review import debug_lines
+from litefs_django.deploy.review import debug_lines, job_checks
 from litefs_django.deploy.review.file_checks import adding
 from litefs_django.deploy.review.findings import Finding, listing
 
@@ -26,15 +26,16 @@ _ALWAYS = re.compile(r'DATABASES.*\["NAME"\]|STORAGES\["default"\]\["BACKEND"\]|
 _LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|")
 _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(:\d+)?(?P<path>/.*)?")
 _ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
+_FOR_DEVELOPMENT = re.compile(r"(\b|_)DEV(ELOPMENT)?_?(SERVER|\b|_)", re.IGNORECASE)  # like VITE_DEV_SERVER_URL
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
+_WRITABLE = (layout.STATE, "/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine
 WORKERS = {
     "huey.contrib.djhuey": "python manage.py run_huey",
     "django_tasks_db": "python manage.py litefs_worker",
     "django_q": "python manage.py qcluster",
     "django_rq": "python manage.py rqworker",
     "django_dramatiq": "python manage.py rundramatiq",
-    "CELERY_BROKER_URL": "celery --app=YOUR_APP worker",
 }
 
 
@@ -63,6 +64,7 @@ class SettingsChecks:
             yield from self._check_hosts(base)
             yield from self._check_replaced(base)
             yield from self._check_local_urls()
+            yield from self._check_log_files()
             yield from self.check_local_servers()
             yield from self.check_workers()
             yield from self._check_backup()
@@ -216,7 +218,7 @@ class SettingsChecks:
         lines = {}
         for name, place, text in self._shipped.texts():
             local = _LOCAL_URL.fullmatch(text)
-            if local and not _ONLY_ALLOWS.search(name):
+            if local and not _ONLY_ALLOWS.search(name) and not _FOR_DEVELOPMENT.search(place):
                 url = f"https://{self._project.deploy.domains[0]}{(local['path'] or '').partition('?')[0]}"
                 if variable := next((it for it in self._shipped.variables if it in (place, f"DJANGO_{place}")), None):
                     variables[place] = f"{variable}={url}"
@@ -227,6 +229,19 @@ class SettingsChecks:
                 message = f"{places}: the URL leads to localhost, where visitors and the machines find no server."
                 yield Finding("W120", message, f"If it is the site's own address, add to {file}:", list(found.values()))
 
+    def _check_log_files(self) -> Iterator[Finding]:
+        """Find logs outside of the release. Django does not start if it cannot open one."""
+        handlers = (self._shipped.values.get("LOGGING") or {}).get("handlers", {})
+        for name, handler in handlers.items():
+            path = Path(handler.get("filename") or "")
+            if path.is_absolute() and not any(map(path.is_relative_to, (self._copy.parent, *_WRITABLE))):
+                place = f'LOGGING["handlers"][{json.dumps(name)}]'
+                kept = {key: handler[key] for key in ("level", "formatter", "filters") if key in handler}
+                line = f"{place} = {json.dumps({'class': 'logging.StreamHandler', **kept})}"
+                message = f"{place}: the site does not start unless the user litefs-site can write to {path}."
+                hint = f"To read these records with `litefs_deploy logs` instead, add to {self._file}:"
+                yield Finding("E130", message, hint, [line])
+
     def check_local_servers(self) -> Iterator[Finding]:
         places: dict[str, list[str]] = {}
         for name, place, text in self._shipped.texts():
@@ -236,20 +251,18 @@ class SettingsChecks:
         for package, found in places.items():
             message = f"{listing(found)}: the site expects {package} on its own machine."
             hint = "Use a server that all machines reach, or a backend that needs none."
+            is_installed = package in self._project.deploy.packages
             if self._project.is_cluster:
                 message += " Each machine would have its own, with other data."
-            if package not in self._project.deploy.packages:
+                yield Finding("W106" if is_installed else "E119", message, hint)
+            elif not is_installed:
                 line = f'LITEFS_DEPLOY.setdefault("PACKAGES", []).append("{package}")'
                 yield Finding("E119", message, f"{hint} To install it, add to {self._file}:", [line])
-            elif self._project.is_cluster:
-                yield Finding("W106", message, hint)
 
     def check_workers(self) -> Iterator[Finding]:
-        values = self._shipped.values
-        workers = [command for name, command in WORKERS.items() if self._shipped.has_app(name) or values.get(name)]
-        if workers and not self._project.deploy.workers:
-            line = f'LITEFS_DEPLOY["WORKERS"] = {json.dumps(workers)}'
-            yield Finding("W107", "The site has a task queue, but no worker.", f"Add to {self._file}:", [line])
+        workers = [command for app, command in WORKERS.items() if self._shipped.has_app(app)]
+        yield from job_checks.check_workers(self._project, self._shipped, workers)
+        yield from job_checks.check_schedule(self._project, self._shipped)
 
     def _check_backup(self) -> Iterator[Finding]:
         if not self._shipped.values["LITEFS"].get("BACKUP"):

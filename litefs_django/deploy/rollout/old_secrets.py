@@ -46,6 +46,8 @@ class OldSecrets:
             returning.add("SECRET_KEY")
         elif set(old_keys) - set(new_keys):
             returning.add("SECRET_KEY_FALLBACKS")
+        # The earlier release has the same key without this variable.
+        lacking -= {name for name in lacking if new[name] in old_keys[:1]}
         return cls(earlier, sorted(returning), sorted(lacking - returning))
 
     def describe(self) -> list[str]:

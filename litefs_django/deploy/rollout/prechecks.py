@@ -27,7 +27,7 @@ from litefs_django.deploy.packing.requirements import Requirements, find_require
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile
-from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.findings import Finding, causes_first
 from litefs_django.deploy.review.release_review import ReleaseReview
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 
@@ -232,6 +232,7 @@ class Clearance:
             )
 
     def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
+        findings = causes_first(findings, is_first_deploy=is_first_deploy)
         stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
         self.warnings += [str(each) for each in findings if each not in stopping]
         # The upgrade from machine format 3 must go through: until then, each deploy with it deletes the site's files.
@@ -257,9 +258,13 @@ class Clearance:
         new = self.builder.site.environment
         console = self._console
         name = self._cluster.deploy.env_file
-        if changed := deployed.changed(new):
-            console.note(f"{name} changes these variables: {', '.join(changed)}")
         key_names = [each for each, value in new.items() if value == self._secret_key]
+        changed = deployed.changed(new)
+        if self._secret_key == deployed.variables.get("SECRET_KEY", deployed.generated_key):
+            # The owner has copied the machines' key into the file, as W116 advises.
+            changed = [each for each in changed if each in deployed.variables or each not in key_names]
+        if changed:
+            console.note(f"{name} changes these variables: {', '.join(changed)}")
         if losses := deployed.losses(new, key_names):
             problem = f"{name} may be an old file. It would {'; and '.join(losses)}."
             if has_consent:

@@ -21,12 +21,17 @@ from litefs_django._litefs.health.deploy_commands import (
 from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_disabled_node, check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
+from litefs_django.checks.setups import Setup, current_setup
 from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 # The system checks of each subject have the tag "litefs_" and its name.
 SUBJECTS = ("settings", "project", "machine", "binary", "directories", "port")
 _COMMANDS = {f"litefs_django.{code}": TEST_ALERTS for code in ("W050", "W051", "W052")}
+_FOR_A_DEPLOY = (
+    "These fixes are for litefs_deploy. LITEFS and LITEFS_DEPLOY belong in litefs_settings.py, which it writes. For "
+    "nodes that you set up by hand, or your own LiteFS, write their settings first, and run this command again."
+)
 
 
 class Command(LiteFSCommand):
@@ -53,6 +58,8 @@ class Command(LiteFSCommand):
             for finding in findings:
                 if verbosity > 0 or finding.level != "ok":
                     self._show(finding)
+            if site and count["warning"] and current_setup() is Setup.BEFORE_DEPLOY:
+                self.log(f"\n{_FOR_A_DEPLOY}")
             self.log(f"\n{_pluralize(count['error'], 'error')}, {_pluralize(count['warning'], 'warning')}.")
         if count["error"]:
             sys.exit(1)
@@ -97,10 +104,10 @@ def _findings() -> Iterator[Finding]:
 
 
 def _findings_while_disabled() -> Iterator[Finding]:
-    yield Finding("warning", "settings", disabled_message(), disabled_hint())
-    for each in check_disabled_node(None):
-        if not each.is_silenced():
-            yield replace(_as_finding("settings", each), level="error")
+    errors = [each for each in check_disabled_node(None) if not each.is_silenced()]
+    yield from (replace(_as_finding("settings", each), level="error") for each in errors)
+    if not errors:
+        yield Finding("warning", "settings", disabled_message(), disabled_hint())
     yield from (_as_finding("settings", each) for each in check_unknown_keys(None) if not each.is_silenced())
 
 

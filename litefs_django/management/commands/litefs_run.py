@@ -17,7 +17,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
 from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
-from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
+from litefs_django.checks.configuration import engine_warnings, other_sqlite_files, refuse_disabled_node
 from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.management.base import LiteFSCommand, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
@@ -94,6 +94,7 @@ class Command(LiteFSCommand):
             )
         migration = _manage(options, "litefs_migrate", "--promote") if migrate else ()
         if not conf.is_enabled():
+            refuse_disabled_node()
             if witness:
                 raise CommandError('--witness needs LiteFS, and LITEFS["ENABLED"] is False.')
             if commands:

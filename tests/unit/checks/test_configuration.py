@@ -240,7 +240,7 @@ def test_every_id_is_documented_once() -> None:
     )
     folders = [ROOT / "litefs_django" / name for name in ("_litefs", "checks", "files")]
     sources = [source for folder in folders for source in folder.rglob("*.py")]
-    used = {code for source in sources for code in re.findall(r'"(?:litefs_django\.)?([EW]0\d\d)"', source.read_text())}
+    used = {code for source in sources for code in re.findall(r'"(?:litefs_django\.)?([EW]\d{3})"', source.read_text())}
     assert documented == sorted(used)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -12,8 +14,11 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from litefs_django.checks.configuration import check_unknown_keys
+from litefs_django import conf
+from litefs_django._litefs.errors import LiteFSError
+from litefs_django.checks.configuration import check_disabled_node, check_unknown_keys, refuse_disabled_node
 from tests.support.machine import ROOT, free_ports
+from tests.unit.configuring import ONE_NODE, TWO_NODES, Configure, ids
 
 SETTINGS = """
 import os
@@ -58,3 +63,58 @@ def test_our_commands_print_no_traceback(configure: Callable[..., None]) -> None
     configure({"NODE": None})
     with pytest.raises(CommandError, match=r'LITEFS\["ENABLED"\] must be False'):
         call_command("litefs_on_primary", "check")
+
+
+@pytest.mark.parametrize(
+    ("litefs", "is_node"),
+    [
+        (TWO_NODES, True),
+        ({"NODES": {socket.gethostname(): {}, "b": {}}}, True),
+        (TWO_NODES | {"NODE": None}, False),
+        (TWO_NODES | {"NODE": "laptop"}, False),
+        (ONE_NODE, False),
+        ({"NODE": [], "NODES": 3}, False),
+        ({}, False),  # the offline settings
+    ],
+)
+def test_which_machine_is_a_node(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch, litefs: dict[str, Any], is_node: bool
+) -> None:
+    configure(litefs | {"ENABLED": False})
+    assert ids(check_disabled_node(None)) == (["W130"] if is_node else [])
+    monkeypatch.setattr(conf, "is_test_run", lambda: True)
+    assert check_disabled_node(None) == []
+
+
+def test_our_commands_refuse_a_disabled_node(
+    settings: Any, configure: Configure, capsys: pytest.CaptureFixture[str]
+) -> None:
+    settings.SILENCED_SYSTEM_CHECKS = []
+    configure(TWO_NODES | {"ENABLED": False})
+    with pytest.raises(SystemExit):
+        call_command("litefs_check")
+    assert "1 error, 0 warnings" in capsys.readouterr().out
+    with pytest.raises(CommandError, match="W130"):
+        call_command("litefs_run", "--", "/nonexistent/server")
+    with pytest.raises(LiteFSError):
+        refuse_disabled_node()
+    settings.SILENCED_SYSTEM_CHECKS.append("litefs_django.W130")
+    refuse_disabled_node()
+
+
+@pytest.mark.parametrize("kind", ["wsgi", pytest.param("asgi", marks=pytest.mark.slow)])
+def test_a_node_with_debug_starts_no_server(tmp_path: Path, kind: str) -> None:
+    def python(code: str) -> str:
+        variables = {"DJANGO_SETTINGS_MODULE": "site_settings", "PYTHONPATH": f"{tmp_path}:{ROOT}", "NODE": "a"}
+        command = [sys.executable, "-B", "-c", code]
+        return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True).stderr
+
+    text = f'DEBUG = True\n{SETTINGS}\nLITEFS |= {TWO_NODES} | {{"ENABLED": not DEBUG}}'
+    (tmp_path / "site_settings.py").write_text(text)
+    server = f"from django.core.{kind} import get_{kind}_application as get; get()"
+    refusal = python(server).splitlines()[-1]
+    assert "W130" in refusal
+    # As runserver and all other commands do.
+    assert python(f"import django; django.setup(); {server}") == ""
+    (tmp_path / "site_settings.py").write_text(text.replace("DEBUG = True", re.findall(r"DEBUG = \w+", refusal)[0]))
+    assert python(server) == ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import re
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -55,8 +54,12 @@ def test_the_hints_for_uploads_keep_the_shared_directories(settings: Settings, t
     shared = {"media": str(tmp_path / "old")}
     settings.LITEFS = TWO_NODES | {"SHARED_DIRECTORIES": shared, "SECRET": "s" * 50}
     settings.STORAGES = {name: {"BACKEND": DISK, "OPTIONS": {"location": tmp_path / name}} for name in ("default", "a")}
+    settings.BASE_DIR = tmp_path
+    settings.MEDIA_ROOT = tmp_path / "default"
     for warning in list(upload_warnings()):
-        shared |= json.loads(re.findall(r"\{.*\}", str(warning.hint))[0])
+        assert str(tmp_path) not in str(warning.hint)  # the nodes have the project elsewhere
+        names = {"BASE_DIR": settings.BASE_DIR, "MEDIA_ROOT": settings.MEDIA_ROOT}
+        shared |= eval(re.findall(r"\{.*\}", str(warning.hint))[0], names)
     assert list(upload_warnings()) == []
     assert {Path(each).name for each in shared.values()} == {"old", "default", "a"}
 

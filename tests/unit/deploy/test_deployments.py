@@ -79,6 +79,16 @@ def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     assert checkout.deploy("--noinput", "--replace-secrets").has_begun
 
 
+@pytest.mark.slow
+def test_a_copy_of_the_generated_key_is_no_change(checkout: Checkout) -> None:
+    checkout.deploy(*FIRST)
+    checkout.add({".env.production": "SECRET_KEY=k\nAPI_KEY=new"})
+    checkout.pretend_deployed()
+    result = checkout.deploy("--noinput")
+    assert result.has_begun, result.refusal
+    assert "changes these variables: API_KEY\n" in result.stdout
+
+
 @pytest.mark.exhaustive
 def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
     """Like load_dotenv(override=True)."""

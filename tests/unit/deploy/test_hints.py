@@ -20,6 +20,7 @@ from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.review import app_checks
 from litefs_django.deploy.rollout import written_files
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout, Result
+from tests.unit.deploy.test_local_visit import add_page
 
 SETTINGS = "shop/settings.py"
 MACHINES = "litefs_settings.py"
@@ -86,6 +87,7 @@ CASES = {
                 STATIC_ROOT = COMPRESS_ROOT = BASE_DIR / "assets"
                 EXPORTS = BASE_DIR / "exports"
                 JOBS = {"url": f"sqlite:///{BASE_DIR}/jobs.db"}
+                HUEY = {"huey_class": "huey.SqliteHuey", "filename": BASE_DIR / "huey.db", "immediate": False}
                 DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}
                 if (BASE_DIR / "shop/closed.py").exists():
                     from .closed import *
@@ -97,7 +99,9 @@ CASES = {
             ".gitignore": "closed.py\nbuilt.css",
         },
         hints={
+            "_as_lost_database E112",
             "_as_lost_files E112",
+            "_as_lost_queue E112",
             "_as_lost_storage E101",
             "_as_uncollected E113",
             "_check_copies E117",
@@ -105,10 +109,9 @@ CASES = {
             "_check_sources E114",
             "check_left_out E111",
             "check_uploads E121",
-            "check_written E112",
         },
-        changes="COMPRESS_ROOT DATABASES DIRECTORIES INCLUDE JOBS MEDIA_URL ONLINE_NAMES SHARED SHARED_DIRECTORIES "
-        "STATICFILES_DIRS",
+        changes="COMPRESS_ROOT DATABASES DIRECTORIES HUEY INCLUDE JOBS MEDIA_URL ONLINE_NAMES SHARED "
+        "SHARED_DIRECTORIES STATICFILES_DIRS",
         values={"JOBS": "sqlite:///data/jobs.db", "SHARED": "['MEDIA_ROOT', 'exports', 'scans']"},
     ),
     "services": Case(
@@ -119,6 +122,8 @@ CASES = {
                 SECRET_KEY = os.environ["SHOP_KEY"]
                 SITE_URL = "http://localhost:8000/shop/"
                 CELERY_BROKER_URL = "redis://localhost:6379/0"
+                LOGGING = {{"version": 1, "handlers": {{"file": {{"class": "logging.FileHandler", "delay": True}}}}}}
+                LOGGING["handlers"]["file"] |= {{"filename": "/var/log/shop/site.log", "level": "ERROR"}}
                 PAYMENTS = "sandbox" if DEBUG else "live"
                 if "MAILERS" not in globals():
                     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
@@ -134,13 +139,14 @@ CASES = {
             "_check_delivery W112",
             "_check_documents W111",
             "_check_local_urls W120",
+            "_check_log_files E130",
             "_check_module E115",
             "_check_requirements E125",
             "check_local_servers E119",
             "check_workers W107",
         },
         changes="DEBUG DEFAULT_FROM_EMAIL MAILERS EMAIL_BACKEND EMAIL_HOST EMAIL_HOST_PASSWORD EMAIL_HOST_USER "
-        "EMAIL_PORT EMAIL_USE_TLS PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
+        "EMAIL_PORT EMAIL_USE_TLS LOGGING PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
         "SERVER_EMAIL SITE_URL WORKERS",
         values={"PAYMENTS": "live", "SECRET_KEY_FALLBACKS": "generated", "SITE_URL": "https://site.test/shop/"},
     ),
@@ -242,9 +248,24 @@ def test_old_output_of_collectstatic_gets_no_code(checkout: Checkout) -> None:
     """In STATICFILES_DIRS, it would give the admin the files of an old Django."""
     checkout.add({SETTINGS: 'STATIC_ROOT = BASE_DIR / "collected"', "collected/site.css": ""})
     checkout.add({"collected/admin/css/base.css": "/* old */"})
-    ((code, text, lines),) = hints_of(checkout.deploy(*FIRST, "--dry-run"))
-    assert (code, lines) == ("E113", [])
+    result = checkout.deploy(*FIRST, "--dry-run")
+    ((_, text, lines),) = [hint for hint in hints_of(result) if hint[0] == "W132"]
+    assert (result.refusal, lines) == ("", [])
     assert "old output of collectstatic, such as admin/css/base.css" in text
+
+    add_page(checkout, """html = '<link rel="stylesheet" href="/static/site.css">'""")
+    ((code, _, lines),) = hints_of(checkout.deploy(*FIRST, "--dry-run"))
+    assert (code, lines) == ("E113", [])
+
+
+@pytest.mark.slow
+def test_a_cause_comes_without_its_effects(checkout: Checkout) -> None:
+    add_page(checkout, "from django.template.loader import render_to_string", "html = render_to_string('built.html')")
+    checkout.add({"shop/templates/built.html": "", ".gitignore": "built.html"})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E111"}
+    checkout.follow(result)
+    assert checkout.deploy().has_begun
 
 
 @pytest.mark.slow

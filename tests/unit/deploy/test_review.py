@@ -105,7 +105,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, REGION="west")
     assert result.refusal == ""
     assert result.warnings == {"W103", "W107", "W108", "W110", "W112", "W114", "W120"}
-    assert "keeps data, var/exports" in result.stdout, re.findall("W103.*", result.stdout)
+    assert "keeps var/exports" in result.stdout, re.findall("W103.*", result.stdout)
     assert "notes.txt" not in result.file("files of the project")
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
@@ -309,6 +309,7 @@ def test_domain_in_the_database(checkout: Checkout) -> None:
     """
     before, after = checkout.printed_on_machine(code).splitlines()
     assert "lead to example.com, the domain of the Site in the database. Change it to site.test" in before
+    assert "`litefs_deploy restart NODE` for each node" in before
     assert after == "[]"
 
 

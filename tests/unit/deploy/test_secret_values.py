@@ -53,6 +53,15 @@ def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: l
     assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
 
 
+def test_a_copy_of_the_generated_key_is_not_lacking(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ask(function: str, release: str, *words: str) -> str:
+        return "export SECRET_KEY=generated\nexport TOKEN=new" if release == "b" else ""
+
+    monkeypatch.setattr("litefs_django.deploy.rollout.old_secrets.read_keys", lambda machine, release: ["generated"])
+    found = OldSecrets.find(Mock(machines=[Mock(facts=Facts(stored=["a", "b"]), ask=ask)]), "b", "a")
+    assert (found.returning, found.lacking) == ([], ["TOKEN"])
+
+
 def test_settings_that_hang_and_a_lost_release_stop_no_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,43 @@
+"""The ways to run a site's nodes. The fix for one way can break a site that uses another."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any
+
+from django.conf import settings
+
+from litefs_django import conf
+from litefs_django.checks.base import own_litefs_settings
+
+SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
+
+
+class Setup(Enum):
+    BEFORE_DEPLOY = auto()  # settings for development, which litefs_deploy extends
+    DEPLOYED = auto()  # the settings of the machines, or of litefs_local's nodes
+    BY_HAND = auto()
+    OWN_LITEFS = auto()
+
+    @property
+    def uses_deploy(self) -> bool:
+        return self in (Setup.BEFORE_DEPLOY, Setup.DEPLOYED)
+
+
+def current_setup() -> Setup:
+    """Return the set-up for which these settings are written, also while LiteFS is disabled."""
+    litefs = nodes_litefs()
+    if hasattr(settings, SHARES_MEDIA_ROOT) or "MACHINES" in getattr(settings, "LITEFS_DEPLOY", ()):
+        return Setup.DEPLOYED
+    if "NODES" in litefs:
+        return Setup.BY_HAND
+    has_unlisted_nodes = litefs.get("PRIMARY_URL") or litefs.get("FORWARDING", "forward") != "forward"
+    if has_unlisted_nodes or own_litefs_settings() or conf.unguarded_files():
+        return Setup.OWN_LITEFS
+    return Setup.BY_HAND if conf.databases() else Setup.BEFORE_DEPLOY
+
+
+def nodes_litefs() -> Mapping[str, Any]:
+    """Return the setting LITEFS. A deploy's checks run with LiteFS disabled, and keep it under another name."""
+    return getattr(settings, "ONLINE_LITEFS", None) or getattr(settings, "LITEFS", {})

@@ -1,0 +1,125 @@
+"""Findings about queues and periodic jobs that nothing on the machines runs."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from litefs_django.deploy.project.loading import LoadedSettings
+from litefs_django.deploy.project.project import Project
+from litefs_django.deploy.review.cron_times import as_calendar_events
+from litefs_django.deploy.review.findings import Finding, listing
+
+_FUNCTION = re.compile(r"(?P<module>[a-zA-Z_][\w.]*)[.:](?P<name>[a-zA-Z_]\w*)")
+
+
+def check_workers(project: Project, loaded: LoadedSettings, of_apps: Iterable[str]) -> Iterator[Finding]:
+    """`of_apps` are the workers that the installed apps need. Celery is no app."""
+    running = " ".join(project.deploy.workers)
+    workers = list(of_apps)
+    periodic = {name for name, record in _records(loaded) if isinstance(record, dict) and _is_beat_entry(record)}
+    if periodic or loaded.values.get("CELERY_BROKER_URL"):
+        workers.append(f"{_celery(project)} worker")
+    if workers and not running:
+        message = "The site has a task queue, but no worker."
+        yield Finding("W107", message, f"Add to {project.file}:", [_adding_workers(workers)])
+    if periodic and not re.search(r"beat\b| -B\b", running):
+        commands = [f"{_celery(project)} beat{_scheduler_option(loaded)}"]
+        if running and "celery" not in running:
+            commands.append(f"{_celery(project)} worker")
+        message = f"{listing(periodic)}: nothing on the machines runs these jobs."
+        yield Finding("W131", message, f"Add to {project.file}:", [_adding_workers(commands)])
+
+
+def _is_beat_entry(record: Mapping[str, Any]) -> bool:
+    """Only Celery can interpret the time of its entries, which is an object or a number."""
+    return "task" in record and "schedule" in record and not as_calendar_events(str(record["schedule"]))
+
+
+def _adding_workers(commands: list[str]) -> str:
+    return f'LITEFS_DEPLOY.setdefault("WORKERS", []).extend({json.dumps(commands)})'
+
+
+def _celery(project: Project) -> str:
+    """Return the program, with the module that creates the site's application."""
+    for pattern in ("*/celery*.py", "*/*/celery*.py", "*/*.py"):
+        for path in sorted(project.directory.glob(pattern)):
+            if path.is_file() and b"Celery(" in path.read_bytes():
+                module = ".".join(path.relative_to(project.directory).with_suffix("").parts)
+                return f"celery --app={module.removeprefix('src.')}"
+    return "celery --app=YOUR_APP"
+
+
+def _scheduler_option(loaded: LoadedSettings) -> str:
+    """Celery's default writes a file into the release. After a failover, an old file would repeat jobs."""
+    if any(name.endswith("BEAT_SCHEDULER") for name in loaded.values):
+        return ""
+    if loaded.has_app("django_celery_beat"):
+        return " --scheduler=django_celery_beat.schedulers:DatabaseScheduler"
+    return " --scheduler=celery.beat:Scheduler"
+
+
+def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
+    running = " ".join([*project.deploy.workers, *project.deploy.schedule])
+    names = set()
+    schedule: dict[str, str] = {}
+    for name, record in _records(loaded):
+        for word, code, when in _cron_jobs(record):
+            if re.search(rf"\b{re.escape(word)}\b", running):
+                continue
+            # SCHEDULE has one time for each command.
+            while _as_command(code) in schedule:
+                code += "; pass"
+            schedule[_as_command(code)] = when
+            names.add(name)
+    # The classes of django-cron have their times in their code.
+    if loaded.values.get("CRON_CLASSES") and loaded.has_app("django_cron") and "runcrons" not in running:
+        schedule["runcrons --silent"] = "minutely"
+        names.add("CRON_CLASSES")
+    if schedule:
+        lines = ['LITEFS_DEPLOY.setdefault("SCHEDULE", {})']
+        lines += [f'LITEFS_DEPLOY["SCHEDULE"][{json.dumps(job)}] = "{when}"' for job, when in schedule.items()]
+        message = f"{listing(names)}: nothing on the machines runs these jobs."
+        yield Finding("W131", message, f"Unless a worker does, add to {project.file}:", lines)
+
+
+def _cron_jobs(record: list[Any] | dict[str, Any]) -> Iterator[tuple[str, str, str]]:
+    """Yield a job's name, its code and each of its times, if the record has a crontab's time and a dotted path."""
+    values = list(record.values() if isinstance(record, dict) else record)
+    texts = [each for each in values if isinstance(each, str)]
+    times = next(filter(None, map(as_calendar_events, texts)), None)
+    function = next(filter(None, map(_FUNCTION.fullmatch, texts)), None)
+    if not times or not function:
+        return
+    if isinstance(record, dict):
+        values = [record.get("args"), record.get("kwargs")]
+    args = next((each for each in values if isinstance(each, list)), [])
+    kwargs = next((each for each in values if isinstance(each, dict)), {})
+    arguments = [*map(repr, args), *([f"**{kwargs!r}"] if kwargs else [])]
+    name = function["name"]
+    code = f"from {function['module']} import {name}; {name}({', '.join(arguments)})"
+    for when in times:
+        yield str(args[0]) if name == "call_command" and args else name, code, when
+
+
+def _as_command(code: str) -> str:
+    # In double quotes, the code's own quotes stay readable.
+    quoted = shlex.quote(code) if re.search(r'["\\]', code) else f'"{code}"'
+    return f"shell --no-imports -c {quoted}"
+
+
+def _records(loaded: LoadedSettings) -> Iterator[tuple[str, Any]]:
+    """Yield each list and dictionary in the settings, after the name of its setting."""
+    for name, value in loaded.values.items():
+        if not name.startswith(("LITEFS", "_")):
+            yield from ((name, each) for each in _containers(value))
+
+
+def _containers(value: object) -> Iterator[object]:
+    if isinstance(value, list | dict):
+        yield value
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _containers(each)

@@ -1,0 +1,171 @@
+"""Findings that need only the values of the settings, and what their lines do."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterable
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+
+from litefs_django._litefs.config.plain_values import as_plain
+from litefs_django.deploy.common.configuration import parse_deploy_settings
+from litefs_django.deploy.project.loading import LoadedSettings
+from litefs_django.deploy.project.project import Project
+from litefs_django.deploy.review import app_checks, file_checks
+from litefs_django.deploy.review.cron_times import as_calendar_events
+from litefs_django.deploy.review.findings import Finding, causes_first
+from litefs_django.deploy.review.settings_checks import SettingsChecks
+from litefs_django.huey import DatabaseHuey
+
+calls: list[object] = []
+
+
+def job(*args: object, **kwargs: object) -> None:
+    calls.append((args, kwargs))
+
+
+class Site:
+    def __init__(self, directory: Path, machines: str = "abc", **values: Any) -> None:
+        subprocess.run(["git", "init", "--quiet", "--template=", directory], check=True)
+        self.directory = directory
+        deploy = {"DOMAINS": ["site.test"], "MACHINES": {name: name for name in machines}}
+        self.values: dict[str, Any] = deepcopy(values) | {"LITEFS_DEPLOY": deploy}
+
+    @property
+    def project(self) -> Project:
+        values = as_plain(self.values)
+        loaded = LoadedSettings(
+            values=values, base={}, variables=[], unset=[], files=[], with_debug=[], error="", stand_ins={}
+        )
+        deploy = parse_deploy_settings(values["LITEFS_DEPLOY"])
+        path = self.directory
+        return Project(directory=path, root=path, deployment="", file="", deploy=deploy, loaded=loaded)
+
+    @property
+    def checks(self) -> SettingsChecks:
+        project = self.project
+        return SettingsChecks(project, project.loaded, self.directory, {})
+
+    def follow(self, findings: Iterable[Finding]) -> list[str]:
+        """Run the lines of the findings, and return their ids."""
+        findings = list(findings)
+        exec("\n".join(line for finding in findings for line in finding.lines), {}, self.values)
+        return [finding.code for finding in findings]
+
+
+def test_the_lines_run_the_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    name = f"{__name__}.job"
+    jobs = [
+        ("*/5 * * * *", name),
+        ("@daily", name, ">> /tmp/job.log"),
+        ("0 4 * * 1", name, ["it's", '"$a" \\ 100%'], {"dry-run": None}),
+        ("0 5 * * *", "django.core.management.call_command", ["check"], {"tags": ["models"]}),
+    ]
+    site = Site(tmp_path, CRONJOBS=jobs, ANY_NAME={"a": {"call": name, "when": "0 6 * * *", "args": [1]}})
+    assert site.follow(site.checks.check_workers()) == ["W131"]
+    assert list(site.checks.check_workers()) == []
+    deploy = site.project.deploy
+    assert "E103" not in [each.code for each in app_checks.check_schedule(deploy, "")]
+    times = ["*-*-* *:00/5", "*-*-* 00:00", "Mon *-*-* 04:00", "*-*-* 05:00", "*-*-* 06:00"]
+    assert list(deploy.schedule.values()) == times
+    calls.clear()
+    for command in deploy.schedule:
+        call_command(*shlex.split(command))
+    assert calls == [((), {}), ((), {}), (("it's", '"$a" \\ 100%'), {"dry-run": None}), ((1,), {})]
+    assert "System check identified no issues" in capsys.readouterr().out
+
+
+def test_a_job_that_the_schedule_has(tmp_path: Path) -> None:
+    jobs = [("@daily", "django.core.management.call_command", [name]) for name in ("clearsessions", "report")]
+    site = Site(tmp_path, CRONJOBS=jobs, CRON_CLASSES=["shop.cron.Job"], INSTALLED_APPS=["django_cron"])
+    site.values["LITEFS_DEPLOY"]["SCHEDULE"] = {"clearsessions": "weekly"}
+    site.follow(site.checks.check_workers())
+    own, report, classes = site.project.deploy.schedule
+    assert (own, "report" in report, classes) == ("clearsessions", True, "runcrons --silent")
+    assert list(site.checks.check_workers()) == []
+
+
+@pytest.mark.parametrize(
+    ("workers", "codes"), [([], ["W107", "W131"]), (["work"], ["W131"]), (["celery worker --beat"], [])]
+)
+def test_the_lines_for_celery(tmp_path: Path, workers: list[str], codes: list[str]) -> None:
+    (tmp_path / "config").mkdir()
+    (tmp_path / "config/celery_app.py").write_text("app = Celery('shop')")
+    site = Site(tmp_path, CELERY={"beat_schedule": {"report": {"task": "shop.tasks.report", "schedule": object()}}})
+    site.values["LITEFS_DEPLOY"]["WORKERS"] = list(workers)
+    assert site.follow(site.checks.check_workers()) == codes
+    added = {" ".join(each.split()[:3]) for each in site.project.deploy.workers if each not in workers}
+    assert added == {f"celery --app=config.celery_app {word}" for word in ("worker", "beat") if codes}
+    assert list(site.checks.check_workers()) == []
+
+
+TIMES = {
+    "* * * * *": ["*-*-* *:*"],
+    "5,35 8-18/5 * * *": ["*-*-* 08,13,18:05,35"],
+    "*/60 */6 */2 JAN-mar *": ["*-01,02,03-01/2 00/6:00"],
+    "0 0 * * fri-sun": ["Sun,Fri,Sat *-*-* 00:00"],
+    "0 0 * * 7": ["Sun *-*-* 00:00"],
+    "0 0 1 * 1": ["*-*-01 00:00", "Mon *-*-* 00:00"],
+    "@monthly": ["*-*-01 00:00"],
+}
+
+
+def test_times() -> None:
+    assert {text: as_calendar_events(text) for text in TIMES} == TIMES
+    for text in ("", "@reboot", "five words are not enough", "60 * * * *", "*/0 * * * *", "5-1 * * * *", "* * * * * *"):
+        assert as_calendar_events(text) == []
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+def test_systemd_accepts_the_times() -> None:
+    events = [event for each in TIMES.values() for event in each]
+    subprocess.run(["systemd-analyze", "calendar", "--", *events], check=True, capture_output=True)
+
+
+@pytest.mark.parametrize("machines", ["a", "abc"])
+def test_a_queue_in_a_file_moves_into_the_database(tmp_path: Path, machines: str) -> None:
+    site = Site(tmp_path, machines, HUEY={"huey_class": "huey.SqliteHuey", "filename": tmp_path / "queue/tasks.db"})
+    assert site.follow(file_checks.check_written(site.project, {})) == ["E112"]
+    assert site.values["HUEY"] == {"huey_class": f"{DatabaseHuey.__module__}.DatabaseHuey"}
+    assert list(file_checks.check_written(site.project, {})) == []
+
+
+@pytest.mark.parametrize("name", ["jobs.db", "var/jobs.db"])
+@pytest.mark.parametrize(("machines", "remaining"), [("a", []), ("abc", ["E112", "E119"])])
+def test_no_line_gives_each_machine_its_own_data(
+    tmp_path: Path, name: str, machines: str, remaining: list[str]
+) -> None:
+    def findings() -> list[Finding]:
+        return [*file_checks.check_written(site.project, {}), *site.checks.check_local_servers()]
+
+    (tmp_path / "manage.py").touch()
+    site = Site(tmp_path, machines, JOBS=tmp_path / name, CELERY_BROKER_URL="redis://localhost")
+    assert site.follow(findings()) == ["E112", "E119"]
+    assert site.follow(findings()) == remaining
+    assert bool(site.project.deploy.directories or site.project.deploy.packages) == (not remaining)
+
+
+def test_urls_for_development(tmp_path: Path) -> None:
+    url = "http://localhost:5173"
+    site = Site(tmp_path, VITE={"dev_server_url": url}, ASSETS_DEV_URL=url, DEVICE_URL=url)
+    (finding,) = site.checks._check_local_urls()
+    assert finding.message.startswith("DEVICE_URL: ")
+
+
+def test_logs_outside_of_the_project(tmp_path: Path) -> None:
+    files = {"a": "/var/log/shop.log", "b": tmp_path / "shop.log", "c": "shop.log", "d": "/dev/stdout", "e": None}
+    site = Site(tmp_path, LOGGING={"handlers": {name: {"filename": file, "level": 9} for name, file in files.items()}})
+    assert site.follow(site.checks._check_log_files()) == ["E130"]
+    assert site.values["LOGGING"]["handlers"]["a"] == {"class": "logging.StreamHandler", "level": 9}
+
+
+@pytest.mark.parametrize(("is_first", "codes"), [(True, ["E111", "E112"]), (False, ["E111", "E112", "E126"])])
+def test_only_a_cause_that_stops_hides_its_effects(is_first: bool, codes: list[str]) -> None:
+    findings = [Finding(code, "", "") for code in ("E126", "E112", "E111")]
+    assert [each.code for each in causes_first(findings, is_first_deploy=is_first)] == codes
