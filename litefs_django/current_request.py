@@ -152,11 +152,12 @@ class RequestState:
 
     @contextmanager
     def in_view(self) -> Iterator[None]:
+        was_in_view = self.is_in_view  # a view may call another one
         self.is_in_view = True
         try:
             yield
         finally:
-            self.is_in_view = False
+            self.is_in_view = was_in_view
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)

@@ -14,6 +14,7 @@ from litefs_django.checks import (  # noqa: F401  # registers the checks
     forwarding,
     machine,
     other_packages,
+    threads,
 )
 from litefs_django.checks.base import TAG
 

@@ -28,9 +28,9 @@ from litefs_django.checks.other_packages import (
     dbbackup_warnings,
     own_connection_warnings,
     package_warnings,
-    scheduler_warnings,
 )
 from litefs_django.checks.setups import Setup, current_setup
+from litefs_django.checks.threads import thread_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
@@ -51,7 +51,7 @@ def local_data_warnings() -> list[CheckMessage]:
         *channels_warnings(),
         *dbbackup_warnings(),
         *package_warnings(),
-        *scheduler_warnings(),
+        *thread_warnings(),
         *own_connection_warnings(),
         *_find_data_files(),
         *_find_data_directories(),

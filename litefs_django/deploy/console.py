@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from django.core.management.base import OutputWrapper
@@ -25,6 +25,7 @@ class Console:
         self._stdout = stdout
         self._stderr = stderr
         self._is_line_open = False
+        self._warnings: set[str] = set()
         self._lock = threading.Lock()
 
     @contextmanager
@@ -51,6 +52,24 @@ class Console:
 
     def note(self, text: str) -> None:
         self._write(text)
+
+    def warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._write(f"Warning: {text}")
+
+    def choose(self, words: Collection[str]) -> str:
+        """Return the word that the user types. There is no default."""
+        while True:
+            self._write(f"Type {' or '.join(words)}: ", is_line_open=True)
+            try:
+                answer = input().strip().lower()
+            except EOFError:
+                raise DeployError("Canceled.") from None
+            finally:
+                self._is_line_open = False
+            if answer in words:
+                return answer
 
     def ask(self, question: str) -> bool:
         """Return the user's answer. Raise DeployError without a terminal."""

@@ -21,6 +21,7 @@ SHARED_STORAGE = "litefs_django.files.shared_storage.SharedStorage"
 MEDIA = "MEDIA_ROOT"  # the name of that shared directory
 _URLCONF = "litefs_django.files.deployed_urls"
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
+_SHARED_STATIC = "litefs_django.deploy.on_machine.shared_static.SharedStaticFiles"
 # The keys of LITEFS that describe the nodes of a cluster. A site's own values are for other nodes.
 OF_THE_NODES = (
     *("ENABLED", "LEADER_ELECTION", "PRIMARY", "CONSUL", "NODE", "NODES", "SECRET", "FORWARDING", "BINARY"),
@@ -103,6 +104,10 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
     A hint adds this call to a settings file that lacks `configure_machine`, or that replaces the default storage.
     """
     settings["LITEFS_SHARES_MEDIA_ROOT"] = media_root
+    middleware = [each for each in settings.get("MIDDLEWARE", ()) if each != _SHARED_STATIC]
+    if MIDDLEWARE in middleware:
+        middleware.insert(middleware.index(MIDDLEWARE) + 1, _SHARED_STATIC)
+        settings["MIDDLEWARE"] = middleware
     settings["LITEFS"]["SHARED_DIRECTORIES"] = _SharedDirectories(settings)
     # Django would rename a large upload while it is open. Only its close(), after the response, would save it.
     if settings.get("FILE_UPLOAD_TEMP_DIR") and _is_shared(settings, settings["FILE_UPLOAD_TEMP_DIR"]):

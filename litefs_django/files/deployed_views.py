@@ -31,12 +31,17 @@ def _signed_storage() -> SignedStorage:
 
 def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """For a page that it lacks, django CMS calls the next view of that path without arguments."""
-    may_read = _is_public(name) or getattr(getattr(request, "user", None), "is_superuser", False)
-    if may_read and not _is_of_private_storage(name):
+    if (_is_public(name) or _is_opened_by_superuser(request)) and not _is_of_private_storage(name):
         return _serve(request, name)
     if has_signatures() and looks_like_page(name) and not _is_stored(name):
         raise Http404  # the middleware of flatpages and of redirects acts only on this status
     raise PermissionDenied("The URL has no valid signature, and PUBLIC_UPLOADS does not list the file.")
+
+
+def _is_opened_by_superuser(request: HttpRequest) -> bool:
+    """A picture in a page must fail for the owner, too. Otherwise, only visitors would see that it is broken."""
+    is_embedded = request.headers.get("Sec-Fetch-Dest", "document") not in ("document", "empty")
+    return not is_embedded and getattr(getattr(request, "user", None), "is_superuser", False)
 
 
 @login_not_required

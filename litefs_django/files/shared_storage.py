@@ -11,8 +11,8 @@ from django.utils.deconstruct import deconstructible
 
 from litefs_django import current_request, node
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import shared_reads, used_names
-from litefs_django.files.signed_storage import SignedStorage
+from litefs_django.files import media_url, shared_reads, used_names
+from litefs_django.files.signed_storage import SignedStorage, are_all_public
 
 
 @deconstructible(path="litefs_django.files.shared_storage.SharedStorage")
@@ -26,20 +26,25 @@ class SharedStorage(SignedStorage, FileSystemStorage):
     def is_signed(self) -> bool:
         return self.location == os.path.abspath(settings.MEDIA_ROOT) and self.base_url == settings.MEDIA_URL
 
+    @property
+    def _is_plain(self) -> bool:
+        """True if the names and the URLs are Django's, as they are if everyone may read all uploads."""
+        return not self.is_signed or (are_all_public() and media_url.base_url() == self.base_url)
+
     def url(self, name: str | None) -> str:
-        return super().url(name) if self.is_signed else FileSystemStorage.url(self, name)
+        return FileSystemStorage.url(self, name) if self._is_plain else super().url(name)
 
     def unsigned_url(self, name: str) -> str:
         return super().unsigned_url(name) if self.is_signed else FileSystemStorage.url(self, name)
 
     def generate_filename(self, filename: Any) -> str:
-        if self.is_signed and not self._overwrites:
+        if not self._is_plain and not self._overwrites:
             return super().generate_filename(filename)
         return FileSystemStorage.generate_filename(self, filename)
 
     def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
         _stop_view_on_replica()
-        if self.is_signed and not self._overwrites:
+        if not self._is_plain and not self._overwrites:
             return super().save(name, content, max_length)
         return FileSystemStorage.save(self, name, content, max_length)
 

@@ -146,6 +146,10 @@ def needs_signature(name: str) -> bool:
     return not is_listed(name) or requires_login()
 
 
+def are_all_public() -> bool:
+    return getattr(settings, "LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS") is True and not requires_login()
+
+
 def is_signed(name: str, signature: str) -> bool:
     with suppress(BadSignature):
         # A template may append a second query, like "?v=2".

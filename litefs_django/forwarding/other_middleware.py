@@ -7,7 +7,7 @@ ForwardRequest skipped the cleanup, the next request in the same thread could se
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
@@ -16,6 +16,7 @@ from django.core.handlers.exception import convert_exception_to_response
 from django.db import connections
 from django.http import HttpRequest, HttpResponse
 
+from litefs_django import current_request
 from litefs_django.exceptions import ForwardRequest
 
 GetResponse = Callable[[HttpRequest], Any]
@@ -28,6 +29,34 @@ def convert_forward_requests() -> None:
         return convert_exception_to_response(_convert(get_response))
 
     base.convert_exception_to_response = convert_all_exceptions  # type: ignore[attr-defined]
+
+
+@cache
+def stop_outer_views() -> None:
+    """If ForwardRequest stops a request that a view has made up, stop that view too: it must not use the 503."""
+    get_response = base.BaseHandler.get_response
+    get_response_async = base.BaseHandler.get_response_async
+
+    @wraps(get_response)
+    def get_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
+        response = get_response(handler, request)
+        _raise_if_stopped()
+        return response
+
+    @wraps(get_response_async)
+    async def aget_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
+        response = await get_response_async(handler, request)
+        _raise_if_stopped()
+        return response
+
+    base.BaseHandler.get_response = get_or_stop  # type: ignore[assignment,method-assign]
+    base.BaseHandler.get_response_async = aget_or_stop  # type: ignore[assignment,method-assign]
+
+
+def _raise_if_stopped() -> None:
+    state = current_request.get()  # None once the visitor's own request has left the middleware
+    if state is not None and state.stopped_by is not None:
+        raise ForwardRequest(state.stopped_by)
 
 
 def is_forward_request(error: BaseException) -> bool:

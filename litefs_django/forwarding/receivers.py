@@ -58,6 +58,8 @@ def _guard_receivers(signal: Signal, guard: Guard) -> None:
     def live_receivers(sender: object) -> tuple[list[Receiver], list[Receiver]]:
         # Monitoring tools patch the class.
         sync_receivers, async_receivers = type(signal)._live_receivers(signal, sender)
+        if current_request.get() is not None:  # for a test client in a view, they are part of the view
+            return sync_receivers, async_receivers
         return (
             [each if _never_writes(each) else partial(_call, guard, each) for each in sync_receivers],
             [partial(_acall_all, guard, async_receivers)] if async_receivers else [],

@@ -135,6 +135,30 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     assert local.files() == before
 
 
+def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
+    urls = """
+        from pathlib import Path
+        from django.conf import settings
+        from django.http import HttpResponse
+
+        def build(request):
+            Path(settings.STATIC_ROOT, "CACHE/css").mkdir(parents=True, exist_ok=True)
+            Path(settings.STATIC_ROOT, "CACHE/css/a.css").write_text("built")
+            return HttpResponse()
+
+        urlpatterns += [path("build", build)]
+    """
+    local.checkout.add({"shop/urls.py": urls, "shop/settings.py": 'STATIC_ROOT = BASE_DIR / "collected"'})
+    with local.serving():
+        local.get("web2", "/build")
+    assert "in 'STATIC_ROOT/CACHE' that the other nodes lack" in local.log
+    local.checkout.add({"shop/settings.py": "\n".join(re.findall(r"^ +(LITEFS_DEPLOY.*)", local.log, re.MULTILINE))})
+    with local.serving():
+        local.get("web2", "/build")
+        assert [local.get(node, "/static/CACHE/css/a.css") for node in local.urls] == ["built"] * 3
+    assert "E136" not in local.log
+
+
 WITH_FILES = {
     "shop/settings.py": """
         MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"

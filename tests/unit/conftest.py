@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Iterator
 
 import pytest
 
 from litefs_django import conf
+from litefs_django.checks import threads
 from tests.unit.simulated_time import JumpingLoop
 
 
@@ -40,3 +42,10 @@ def _read_settings_again() -> None:
 def _no_sweeper(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its thread would outlast the test, and use the databases of later ones."""
     monkeypatch.setattr("litefs_django.files.copy_sweeper._start_in", lambda process: None)
+
+
+@pytest.fixture(autouse=True)
+def _hide_older_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """W016 would take the threads of the test runner and of other tests for the site's."""
+    older, code_of = set(threading.enumerate()), threads._code_of
+    monkeypatch.setattr(threads, "_code_of", lambda thread: "" if thread in older else code_of(thread))

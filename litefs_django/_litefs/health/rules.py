@@ -39,6 +39,7 @@ _CORRECT_RELEASE = "Read `litefs_deploy logs`. Deploy a correction, or run `lite
 _CHECK_PRIMARY = "Run `manage.py litefs_check` on the primary, and read its log."
 _CORRECT_ALERTS = "Correct that, then run `manage.py litefs_alerts --test` on {node}."
 _CHECK_URL = "Check the URL with `manage.py litefs_alerts --test` on {node}."
+_MOVE_THREAD = 'Move its work into a command that runs on the primary ("WORKERS", or litefs_run --on-primary).'
 _LOG = "The log of litefs_run on {node} contains the reason."
 
 
@@ -98,6 +99,7 @@ class Rule(Enum):
     OVERLOADED = "warning", "server", _REFUSED, _SPEED_UP
     WORKER_EXITS = "error", "workers", _NO_JOBS, _LOG, run.LOGS
     WORKER_ORPHANS = "error", "supervisor", _NO_JOBS, "The commands start once these processes have ended."
+    THREAD_DIED = "error", "workers", _NO_JOBS, _MOVE_THREAD
     SCHEDULE_FAILED = "error", "workers", _NO_JOBS, "Read `litefs_deploy logs`, and run the command's unit again."
     CADDY_DOWN = "error", "server", _FAILS, "Run `systemctl start caddy` on {node}, or deploy."
     CERTIFICATE_EXPIRES = "error", "server", _NO_HTTPS, "Read `journalctl -u caddy` on {node}. Check DNS and port 80."

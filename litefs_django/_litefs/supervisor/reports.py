@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,6 +18,7 @@ class Reports:
         self.is_server_held = False
         self.scheduled_runs: Mapping[str, float] = {}
         self._problems: dict[str, list[Problem]] = {}
+        self._pids: dict[str, int] = {}  # of the sources whose problems end with their process
 
     def receive(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
         if "held" in request:
@@ -24,6 +26,13 @@ class Reports:
         if "scheduled_runs" in request:
             self.scheduled_runs = request["scheduled_runs"]
         self._problems[request["source"]] = [from_json(Problem, each) for each in request["problems"]]
+        if "pid" in request:
+            self._pids[request["source"]] = request["pid"]
 
     def problems(self) -> list[Problem]:
-        return [problem for problems in self._problems.copy().values() for problem in problems]
+        for source, pid in self._pids.copy().items():
+            if not os.path.exists(f"/proc/{pid}"):
+                self._pids.pop(source, None)
+                self._problems.pop(source, None)
+        # Several workers of a server can report the same.
+        return list(dict.fromkeys(problem for problems in self._problems.copy().values() for problem in problems))

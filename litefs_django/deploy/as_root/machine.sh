@@ -1005,6 +1005,10 @@ link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.js
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
 or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
 print_survey() { local found; found=$(site_files survey "$("$SITE/current/run" pwd)") && echo "survey=$found"; }
+# This needs no lock, so the program comes from the release. An older one lacks the command.
+unshared_files() {
+    "$SITE/current/run" python -m litefs_django.deploy.on_machine.site_files "$SITE" "$STATE" unshared 2> /dev/null || true
+}
 survey() { or_warn "The files of earlier releases were not listed or imported." print_survey; }
 
 # The release disappears in one step, because in half a release the site's files cannot be told from the others.

@@ -171,7 +171,7 @@ def _operate(action: str, deployment: Deployment, console: Console, options: dic
 
 def _first_arguments(options: dict[str, Any], action: str) -> FirstArguments | None:
     values = {each.name: options[each.name] for each in fields(FirstArguments)}
-    if not any(values.values()):
+    if not any(value for name, value in values.items() if name != "dry_run"):
         return None
     if action:
         raise CommandError(f"{quoted(action)} takes the machines from litefs_settings.py.")

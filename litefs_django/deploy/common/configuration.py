@@ -68,6 +68,13 @@ def _is_relative_path(value: object) -> bool:
     return isinstance(value, str) and value.isprintable() and bool(value.strip("./")) and not value.startswith("/")
 
 
+def _is_shared_directory(value: object) -> bool:
+    """A directory below STATIC_ROOT becomes part of a Caddyfile."""
+    if isinstance(value, str) and Path(value).is_relative_to("STATIC_ROOT"):
+        return bool(re.fullmatch(r"STATIC_ROOT(/\w[\w.~-]*)+/?", value, re.ASCII))
+    return _is_relative_path(value)
+
+
 def _is_network(value: object) -> bool:
     try:
         return isinstance(value, str) and "%" not in value and ip_network(value).prefixlen > 1
@@ -121,8 +128,8 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     ),
     "DIRECTORIES": (_list_of(_is_relative_path), "a list of directories, relative to manage.py, like ['data']"),
     "SHARED_DIRECTORIES": (
-        _list_of(_is_relative_path),
-        "a list of directories, relative to manage.py, like ['data/assets']",
+        _list_of(_is_shared_directory),
+        "a list of directories, relative to manage.py or below STATIC_ROOT, like ['data/assets', 'STATIC_ROOT/charts']",
     ),
     "INCLUDE": (_list_of(_is_relative_path), "a list of paths, relative to manage.py, like ['static/dist', '**/*.mo']"),
 }

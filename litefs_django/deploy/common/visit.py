@@ -23,6 +23,7 @@ PROXY_FIX = (
 )
 _ADMIN = "/admin/login/"
 _CHECK_PATH = 'LITEFS_DEPLOY["CHECK_PATH"]'
+_PUBLISH = 'If it is an upload for everyone, add its prefix to LITEFS_DEPLOY["PUBLIC_UPLOADS"].'
 _REFUSALS = (401, 403, 405, 406, 429)  # a site that works can answer so
 _MAX_REDIRECTS = 10
 _MAX_PAGE = 2 * 1024 * 1024  # bytes
@@ -258,7 +259,10 @@ class Visit:
         with ThreadPoolExecutor(_CONNECTIONS) as pool:
             flaws = list(pool.map(self._asset_flaw, kinds, kinds.values()))
         for (asset, kind), flaw in zip(kinds.items(), flaws, strict=True):
-            if flaw and kind == "image":
+            if flaw.endswith(_PUBLISH) and kind == "image":
+                # A page may show other pictures at each visit, so they share one key.
+                self._found.flaws.setdefault("refused image", f"The image {asset} {flaw}")
+            elif flaw and kind == "image":
                 self._found.warnings.append(f"The image {asset} {flaw}")
             elif flaw:
                 without_version = re.sub(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))", "", asset)
@@ -277,7 +281,7 @@ class Visit:
         if 200 <= response.status < 300:
             return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""
         if response.status == 403:
-            return f'{response}. If it is an upload for everyone, add its prefix to LITEFS_DEPLOY["PUBLIC_UPLOADS"].'
+            return f"{response}. {_PUBLISH}"
         if response.status == 404 and kind != "image":
             return f'{response}. Check STATIC_URL, and that LITEFS_DEPLOY["BUILD"] creates and collects the file.'
         return f"{response}."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -53,6 +54,15 @@ def find_static(name: str, *more: str | None) -> str | None:
         paths = [found, *(safe_join(each, name) for each in (settings.STATIC_ROOT, *more) if each)]
         return next((path for path in paths if path and os.path.isfile(path)), None)
     return None
+
+
+def static_names() -> Iterator[str]:
+    """Yield the name of each file that collectstatic would collect."""
+    if apps.is_installed("django.contrib.staticfiles"):
+        for finder in finders.get_finders():
+            with suppress(OSError):  # the checks report a missing directory
+                for name, storage in finder.list([]):
+                    yield os.path.join(getattr(storage, "prefix", None) or "", name)
 
 
 def static_name(path: str) -> str | None:

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy.isolation.project_copy import copy_project
+from litefs_django.deploy.on_machine.site_files.unshared import STATIC, below_static
 
 NO_PATH = re.compile("URL|COOKIE|SCRIPT_NAME|PREFIX", re.IGNORECASE)  # settings whose "/media/" is not a directory
 _LINKED_LEVELS = 2  # above the project, where sites look for an .env or a front end
@@ -58,6 +59,15 @@ class Disk:
         if copy.is_relative_to(self.directory.resolve()) and copy.is_dir():  # a link may lead to the real files
             _empty(copy, [(copy / name).resolve() for name in kept])
 
+    def link_static(self, project: Path, shared: Iterable[str]) -> None:
+        """Let STATIC_ROOT lead to those of the shared directories that are below it."""
+        for name in below_static(shared):
+            target = self.copy_of(project / STATIC / name)
+            target.mkdir(parents=True, exist_ok=True)
+            link = self.directory / "static" / name
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(target)
+
     def redirect_storages(self) -> None:
         """Also move the storages whose location no setting names."""
         from django.core.files.storage import FileSystemStorage
@@ -65,6 +75,11 @@ class Disk:
         location = vars(FileSystemStorage)["location"]  # a cached_property
         find = location.func
         location.func = lambda storage: self.own(find(storage))
+
+
+def built_static(values: Mapping[str, Any]) -> list[str]:
+    """Return the directories below STATIC_ROOT that BUILD fills. BUILD does not run here, so the site fills them."""
+    return [str(values.get("COMPRESS_OUTPUT_DIR", "CACHE")).strip("/")] if values.get("COMPRESS_OFFLINE") else []
 
 
 def _empty(directory: Path, kept: Collection[Path]) -> None:

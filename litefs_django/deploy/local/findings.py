@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -18,12 +17,15 @@ from litefs_django.checks.caches_sessions_uploads import further_storages, is_sh
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.local_site import LocalSite, deploy_settings
+from litefs_django.deploy.on_machine.site_files.unshared import adding_line
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
 from litefs_django.deploy.review.app_checks import check_uploads
 from litefs_django.deploy.review.description import cluster_warnings
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.settings_checks import SettingsChecks
+
+_TITLE = "These settings cause problems on several nodes:"
 
 
 def place_for_options(directory: Path) -> str:
@@ -58,8 +60,7 @@ def _sharing_hint(directory: Path) -> str:
 
 
 def _sharing_line(names: Iterable[str]) -> str:
-    listed = json.dumps(sorted(set(names)), ensure_ascii=False)
-    return f'LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend({listed})'
+    return adding_line("SHARED_DIRECTORIES", names)
 
 
 def of_settings(site: LocalSite) -> Iterator[Finding]:
@@ -137,7 +138,7 @@ def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
     return Finding("W117", message, "Combine the two:", lines)
 
 
-def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
+def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE) -> str:
     """Return a paragraph with the findings that are not silenced, or ""."""
     silenced = {*settings.SILENCED_SYSTEM_CHECKS, *site.deployed.get("SILENCED_SYSTEM_CHECKS", ())}
     has_options = bool(site.deployed) or "LITEFS_DEPLOY" in site.loaded.values
@@ -146,14 +147,15 @@ def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
         if finding.id in silenced:
             continue
         lines.append(f"- {finding.message} ({finding.id})")
-        lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
+        is_whole = finding.lines or title != _TITLE
+        lines.append(f"  {finding.hint if is_whole else _first_sentence(finding.hint)}")
         for line in finding.lines:
             # A second definition would erase what the earlier hints have added.
             if line.startswith("LITEFS_DEPLOY") and not has_options:
                 lines.append("      LITEFS_DEPLOY = {}")
                 has_options = True
             lines.append(f"      {line}")
-    return "\n".join(["\nThese settings cause problems on several nodes:", *lines]) if lines else ""
+    return "\n".join([f"\n{title}", *lines]) if lines else ""
 
 
 def _first_sentence(text: str) -> str:

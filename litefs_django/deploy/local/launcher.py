@@ -32,6 +32,7 @@ from litefs_django.deploy.local.node_setup import IMPORTED, asgi_application, cr
 from litefs_django.deploy.local.nodes import Node, NodeError
 from litefs_django.deploy.local.preparing import FINDINGS, NOT_UPLOADS
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
+from litefs_django.deploy.local.written_files import WrittenFiles
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.waiting import wait_for
@@ -64,6 +65,7 @@ class Launcher:
         self._shows_whole_log = shows_whole_log
         self._databases = local_databases()
         self._nodes: dict[str, Node] = {}
+        self._written: WrittenFiles | None = None
 
     def run(self) -> None:
         """Return after Ctrl-C."""
@@ -75,6 +77,7 @@ class Launcher:
                 stack.enter_context(self._workspace.owned())
                 stack.callback(self._stop)
             site = LocalSite(self._manage_py.parent, self._directory)
+            site.assume_readers(self._console)
             ports = dict(zip(NAMES, _reserve_ports(stack), strict=False))
             self._nodes = {node.name: node for node in create_nodes(site, self._directory, ports, binary)}
             primary = self._set_up(site)
@@ -98,6 +101,7 @@ class Launcher:
             )
         with self._console.step("Copying the project and its data"):
             linked = self._copy(site)
+        self._written = WrittenFiles(site, self._directory)
         if site.shared:
             self._console.note(f"The nodes share: {', '.join(sorted(site.shared))}.")
         self._console.note(f"{not_copied.describe(site, linked)}\n\n")
@@ -153,7 +157,10 @@ class Launcher:
                 copy_database(path, self._offline / f"{alias}.sqlite3")
         databases = [Path(f"{path}{end}") for path in self._databases.values() for end in ("", *SQLITE_SUFFIXES)]
         targets = [disks.Disk(self._directory / name, site.places) for name in NAMES]
-        return disks.fill(targets, without=[*databases, self._directory], writable=site.data_directories)
+        linked = disks.fill(targets, without=[*databases, self._directory], writable=site.data_directories)
+        for disk in targets:
+            disk.link_static(site.directory, site.deploy.shared_directories)
+        return linked
 
     def _prepare(self, site: LocalSite) -> None:
         disk = disks.Disk(self._directory / NAMES[0], site.places)
@@ -254,7 +261,13 @@ class Launcher:
             primary = next((name for name, path in running.items() if nodes.is_primary(path)), None)
             if change := roles.update(primary, running):
                 self._console.note(change)
+            if self._written is not None and time.monotonic() >= self._written.due:
+                self._report_written()
             time.sleep(0.1)
+
+    def _report_written(self) -> None:
+        if self._written is not None and (text := self._written.report()):
+            self._console.note(text)
 
     def _act(self, node: Node, action: str) -> None:
         with nodes.delayed_signals():
@@ -271,6 +284,7 @@ class Launcher:
         nodes.ignore_signals()
         for node in self._nodes.values():
             node.show = False
+        self._report_written()
         with suppress(OSError):  # the nodes must also stop on a full disk
             self._workspace.withdraw()
         for problem in nodes.stop_all([node for node in self._nodes.values() if node.is_running()]):

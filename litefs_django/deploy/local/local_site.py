@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -20,10 +21,13 @@ from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT, furt
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import local_uploads, unused_media_root
+from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.local.disks import NO_PATH
+from litefs_django.deploy.local.disks import NO_PATH, built_static
 from litefs_django.deploy.local.workspace import NAMES
+from litefs_django.deploy.on_machine.site_files.unshared import STATIC
 from litefs_django.deploy.packing.import_paths import is_in_project
+from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 
@@ -49,7 +53,17 @@ class LocalSite:
             else:
                 self.deployed = loaded.values
                 self.online_reason = loaded.online_reason
-        self.deploy = deploy_settings((self.deployed or self.loaded.values).get("LITEFS_DEPLOY", {}))
+        values = self.deployed or self.loaded.values
+        self._options = values.get("LITEFS_DEPLOY", {})
+        deploy = deploy_settings(self._options)
+        built = [f"{STATIC}/{name}" for name in built_static(values)]
+        self.deploy = replace(deploy, shared_directories=list(dict.fromkeys([*deploy.shared_directories, *built])))
+
+    def assume_readers(self, console: Console) -> None:
+        """Decide who may read the uploads, unless the owner has."""
+        is_decided = self.deployed or self.deployment_error or "PUBLIC_UPLOADS" in self._options
+        if not is_decided and upload_access.has_uploads():
+            self.deploy = replace(self.deploy, public_uploads=upload_access.assume(console, "The nodes assume") or [])
 
     @cached_property
     def engines(self) -> dict[str, str]:

@@ -11,6 +11,7 @@ from django.conf import global_settings
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.rules import Isolated
+from litefs_django.deploy.local.disks import built_static
 
 _site: dict[str, Any] = {key: it for key, it in vars(import_module(layout.OFFLINE_SETTINGS)).items() if key.isupper()}
 globals().update(_site)
@@ -30,6 +31,7 @@ CACHES |= {alias: it for alias, it in _caches.items() if it["BACKEND"].endswith(
 # collectstatic may take minutes, so the visit asks the finders.
 STORAGES = {**_site.get("STORAGES", global_settings.STORAGES), "staticfiles": global_settings.STORAGES["staticfiles"]}
 COMPRESS_OFFLINE = False
+BUILT_STATIC = built_static(_site)
 # Another storage may create files in collectstatic, as that of django-pipeline does.
 _backend = _site.get("STORAGES", {}).get("staticfiles", STORAGES["staticfiles"])["BACKEND"]
 FINDERS_HAVE_ALL_FILES = _backend.startswith(("django.", "whitenoise."))

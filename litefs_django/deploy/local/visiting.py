@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -21,7 +23,9 @@ from litefs_django.checks.caches_sessions_uploads import is_shared
 from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.deploy.common.visit import Response, Visit
 from litefs_django.deploy.isolation.rules import Isolation, causes
-from litefs_django.deploy.local.application import find_static, migrate, static_name
+from litefs_django.deploy.local.application import find_static, migrate, static_name, static_names
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, below_static, find_unshared
+from litefs_django.deploy.on_machine.trial import is_upload
 
 # Importing more uploads would delay each deploy.
 _MAX_UPLOADS = 500
@@ -34,6 +38,8 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
 
     - `failures`: sentences with a traceback
     - `missing`: each static file that a page lacks, with that page
+    - `refused`: each upload that a page shows, but that its visitor may not read, with that page
+    - `unshared`: the directories below STATIC_ROOT in which the site has written
     - `obstacles`: the reasons why a part is left to the machines
     - `repeated`: in place of these, the error for a migration that would change a database twice
     """
@@ -54,7 +60,21 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
             visitor.visit(paths, "a superuser")
             visitor.check_cookies()
     missing = visitor.missing if settings.FINDERS_HAVE_ALL_FILES else {}  # type: ignore[misc]
-    return {"failures": list(visitor.failures.values()), "missing": missing, "obstacles": visitor.obstacles}
+    return {
+        "failures": list(visitor.failures.values()),
+        "missing": missing,
+        "refused": visitor.refused,
+        "unshared": [asdict(each) for each in _find_unshared()],
+        "obstacles": visitor.obstacles,
+    }
+
+
+def _find_unshared() -> list[Unshared]:
+    """collectstatic has not run, so each file in STATIC_ROOT is one that another node would lack."""
+    static = Path(settings.STATIC_ROOT or "/nonexistent").resolve()
+    listed = below_static(settings.LITEFS_DEPLOY.get("SHARED_DIRECTORIES", ()))  # type: ignore[misc]
+    skipped = [static / name for name in (*listed, *settings.BUILT_STATIC)]  # type: ignore[misc]
+    return find_unshared(None, static, 0, skipped, static_names())
 
 
 def _is_small(directory: Path) -> bool:
@@ -75,6 +95,10 @@ def _lacks_upload(error: BaseException) -> bool:
     return "litefs_django.files.storage" in modules or (bool(error.filename) and is_shared(str(error.filename)))
 
 
+def _is_static_or_upload(path: str) -> bool:
+    return static_name(path) is not None or is_upload(path)
+
+
 class _Visitor:
     """`failures` has the first failure with each exception."""
 
@@ -83,11 +107,13 @@ class _Visitor:
 
         self.failures: dict[str, str] = {}
         self.missing: dict[str, str] = {}
+        self.refused: dict[str, str] = {}
         self.obstacles: list[str] = []
         self._domain = domain
         self._client = Client(headers={"host": domain, "x-forwarded-proto": "https"}, REMOTE_ADDR="192.0.2.1")
         self._role = self._page = ""
         self._not_found: dict[str, str] = {}
+        self._lock = threading.Lock()  # for the client
 
     @contextmanager
     def recording(self, failure: str) -> Iterator[None]:
@@ -106,7 +132,7 @@ class _Visitor:
     def visit(self, paths: list[str], role: str) -> None:
         self._role = role
         for path in paths:
-            flaws = Visit(self._get, [self._domain], lambda each: static_name(each) is not None).check(path).flaws
+            flaws = Visit(self._get, [self._domain], _is_static_or_upload).check(path).flaws
             # A missing image is no flaw.
             for url, name in self._not_found.items():
                 if any(url in flaw for flaw in flaws.values()):
@@ -141,16 +167,18 @@ class _Visitor:
                 )
 
     def _get(self, url: str, headers: Mapping[str, str]) -> Response:
-        """Thread-safe for static files."""
+        """Thread-safe for static files and uploads."""
         parts = urlsplit(url)
         name = static_name(unquote(parts.path))
         if name is not None:
             if find_static(name) is None:
                 self._not_found[url] = name
             return Response(404 if url in self._not_found else 200)
+        target = f"{parts.path}?{parts.query}" if parts.query else parts.path
+        if is_upload(parts.path):
+            return self._get_upload(target)
         self._page = parts.path
         with self.recording(f"{parts.path} fails for {self._role}"):
-            target = f"{parts.path}?{parts.query}" if parts.query else parts.path
             found: Any = self._client.get(target, secure=True, headers={"accept": headers["Accept"]})
             if found.status_code == 500:  # the site's middleware has handled the exception, which may be an obstacle
                 self.obstacles.append(f"{parts.path} has the status 500 for {self._role}.")
@@ -161,3 +189,11 @@ class _Visitor:
                 html=found.content.decode(errors="replace") if is_html else None,
             )
         return Response(500)
+
+    def _get_upload(self, target: str) -> Response:
+        """Only a refusal counts, because this computer may lack the file."""
+        with self._lock, suppress(Exception):
+            found = self._client.get(target, secure=True, headers={"sec-fetch-dest": "image"})
+            if found.status_code == 403:
+                self.refused.setdefault(found.resolver_match.kwargs["name"], self._page)
+        return Response(200)

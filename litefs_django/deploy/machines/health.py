@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
+from itertools import chain
+from typing import Any
 
 from litefs_django._litefs.health.rules import Rule
+from litefs_django._litefs.system.json_records import from_json
+from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
@@ -13,6 +18,7 @@ from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import PublicSide, addresses_of, addresses_of_machines, public_address
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import State
 from litefs_django.deploy.waiting import wait_for
@@ -64,7 +70,30 @@ def visit_site(
     if cluster.deploy.dns:
         places[cluster.deploy.dns] = dns_status.check_records(cluster, states)
     problems = _merge({name: found.flaws.values() for name, found in places.items()})
-    return problems, _merge({name: found.warnings for name, found in places.items()})
+    warnings = _merge({name: found.warnings for name, found in places.items()})
+    unshared = _check_unshared(cluster)  # now, because the visits may have made the site write
+    return [*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings]
+
+
+def _check_unshared(cluster: Cluster) -> Findings:
+    """A static file that only some machines have is a flaw: the others answer its URL with a 404."""
+    found = Findings()
+    if len(cluster.deploy.data_nodes) > 1:
+        answers = cluster.each(lambda machine: machine.ask("unshared_files"), cluster.data_nodes, may_die=True)
+        lists = [json.loads(text) for text in answers.values() if text]
+        for unshared in read_unshared(lists):
+            text = unshared.describe(layout.SETTINGS_FILE)
+            if unshared.is_static and not all(asdict(unshared) in each for each in lists):
+                found.flaws[unshared.directory] = text
+            else:
+                found.warnings.append(text)
+    return found
+
+
+def read_unshared(lists: Iterable[Iterable[Mapping[str, Any]]]) -> list[Unshared]:
+    """Return each directory in the machines' lists once."""
+    found = {each["directory"]: from_json(Unshared, each) for each in chain.from_iterable(lists)}
+    return list(found.values())[:_MAX_LINES]
 
 
 def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:

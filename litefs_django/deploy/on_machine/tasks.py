@@ -6,6 +6,7 @@ Arguments and results are JSON. A later version of litefs_django calls the tasks
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_exported, rehearse_restored
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.sharing import mount_shared
+from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.on_machine.trial import try_server
@@ -66,7 +68,8 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
         # The page may need the new tables. In that case, the rehearsal requests it.
         page = path if has_all else None
         flaws = try_server(Path(release), domain, page, {})
-    return {"is_migrated": has_all, "has_later_migrations": has_later, "flaws": flaws}
+    unshared = [asdict(each) for each in find_in_release(Path(release), Path.cwd())]
+    return {"is_migrated": has_all, "has_later_migrations": has_later, "flaws": flaws, "unshared": unshared}
 
 
 def is_migrated() -> bool:

@@ -9,11 +9,13 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
+from django.urls import Resolver404, resolve
 
 from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy import layout
@@ -74,7 +76,7 @@ def _start_server(
 
 
 def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> dict[str, str]:
-    """Visit the page and its static files. Skip the site's other assets: it may have configured Caddy to serve them."""
+    """Visit the page, its static files and its uploads. The site may have configured Caddy to serve other assets."""
     prefix = settings.STATIC_URL or ""
 
     def is_static(path: str) -> bool:
@@ -92,7 +94,14 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
         is_found = any(os.path.exists(f"{root}/static/{name}") for root in roots)
         return Response(200 if is_found else 404)
 
-    return Visit(get_like_caddy, domains, is_static).check(path).flaws
+    return Visit(get_like_caddy, domains, lambda path: is_static(path) or is_upload(path)).check(path).flaws
+
+
+def is_upload(path: str) -> bool:
+    """Return True if this app's view serves the path."""
+    with suppress(Resolver404):
+        return resolve(unquote(path)).func.__module__ == "litefs_django.files.deployed_views"
+    return False
 
 
 def _get(socket_path: Path, url: str, headers: Mapping[str, str]) -> Response:

@@ -22,6 +22,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.node_settings import MEDIA
+from litefs_django.deploy.on_machine.site_files.unshared import below_static
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.commits import find_commit
 from litefs_django.deploy.packing.environment_file import as_shell
@@ -122,6 +123,7 @@ class ReleaseBuilder:
             "import_paths": [shlex.quote(each) for each in site.import_paths],
             "directories": shlex.join(deploy.directories),
             "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
+            "shared_static": below_static(deploy.shared_directories),
             "run_path": shlex.quote(site.run_path),
             "wheel": shlex.quote(wheel),
             "static_releases": ("current", "next", "previous"),

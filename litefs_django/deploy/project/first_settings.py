@@ -25,6 +25,7 @@ from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_requirements
+from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
@@ -42,6 +43,7 @@ class FirstArguments:
     balancer: bool
     dns: str | None
     base_settings: str | None
+    dry_run: bool = False
 
     def as_settings(self) -> DeploySettings:
         named = {f"web{number}": machine for number, machine in enumerate(self.machines, 1)}
@@ -118,10 +120,22 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "directories": json.dumps(_directories(project), ensure_ascii=False),
-        **{key.lower(): _own_value(loaded, key) for key in ("WORKERS", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES")},
+        **{key.lower(): _own_value(loaded, key) for key in ("WORKERS", "SHARED_DIRECTORIES")},
+        "public_uploads": _public_uploads(file, first, loaded, console),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
     return render(file.project, "litefs_settings.py-tpl", values)
+
+
+def _public_uploads(file: SettingsFile, first: FirstArguments, loaded: LoadedSettings, console: Console) -> str:
+    is_public = False
+    if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}):
+        return _own_value(loaded, "PUBLIC_UPLOADS")
+    if upload_access.has_uploads() and first.dry_run:
+        is_public = upload_access.assume(console, "The dry run assumes")
+    elif upload_access.has_uploads():
+        is_public = upload_access.ask(console, file.path.name)
+    return "True" if is_public else "[]"
 
 
 def _own_value(loaded: LoadedSettings, key: str) -> str:

@@ -21,7 +21,12 @@ from django.test import RequestFactory
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 
-from litefs_django.checks.caches_sessions_uploads import file_fields, media_prefixes, uploads_directory
+from litefs_django.checks.caches_sessions_uploads import (
+    SHARES_MEDIA_ROOT,
+    file_fields,
+    media_prefixes,
+    uploads_directory,
+)
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.schedule import in_zone, lacks_zone
@@ -78,7 +83,7 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     public = ("",) if deploy.public_uploads is True else tuple(deploy.public_uploads or ())
     if apps.is_installed("wagtail.documents"):
         yield from _check_documents("documents/".startswith(public), file)
-    elif deploy.public_uploads is True:
+    elif deploy.public_uploads is True and not hasattr(settings, SHARES_MEDIA_ROOT):  # an old file's default
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
     is_signed = stores_uploads("litefs_django.files.signed_storage")

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
+from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.common.site import copy_database, local_databases, local_uploads
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.findings import Finding, listing
 
 _NOT_NEEDED = re.compile(r"manage\.py (collectstatic|compress|compilemessages)( |$)")  # commands of BUILD
 _MAX_SIZE = 100 << 20  # bytes of the local databases; copying more would delay each deploy
@@ -27,6 +31,7 @@ class Visited:
     missing: Mapping[str, str] = field(default_factory=dict)
     obstacles: Sequence[str] = ()
     repeats_migration: bool = False  # an empty database may not show that
+    assets: Sequence[Finding] = ()  # about the pictures and stylesheets of the pages
 
 
 def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, temporary: Path) -> Visited:
@@ -42,7 +47,7 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
     if not files or not visited.findings or visited.repeats_migration:
         return visited
     empty = _visit(project, loader, temporary, {})
-    return visited if empty.findings else empty
+    return visited if empty.findings else replace(empty, assets=visited.assets or empty.assets)
 
 
 def _small_databases(shipped: LoadedSettings) -> dict[str, Path]:
@@ -68,4 +73,22 @@ def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str
     hint = "Correct the site. If only production's data or PACKAGES are missing here, silence this check."
     texts = (tracebacks.shorten(each).replace(f"{temporary}/site/", "").strip() for each in found["failures"])
     findings = [Finding("E126", f"With {data}, {text}".replace("\n", "\n\t"), hint) for text in texts]
-    return Visited(findings, found["missing"], found["obstacles"])
+    assets = [*_as_refused(project, found["refused"]), *_as_unshared(project, found["unshared"])]
+    return Visited(findings, found["missing"], found["obstacles"], assets=assets)
+
+
+def _as_refused(project: Project, pages: Mapping[str, str]) -> Iterator[Finding]:
+    """`pages` has each upload that its visitor may not read, with the page that shows it."""
+    if not pages or project.deploy.public_uploads is True:
+        return
+    message = f"Visitors get a 403 for {listing(pages)} in {listing(pages.values())}: the URL has no signature."
+    entries = {f"{name.partition('/')[0]}/" if "/" in name else name for name in pages}
+    listed = json.dumps([*(project.deploy.public_uploads or ()), *sorted(entries)], ensure_ascii=False)
+    hint = f"Link to file.url. Or, if everyone may read these uploads and those beside them, add to {project.file}:"
+    yield Finding("E135", message, hint, [f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'])
+
+
+def _as_unshared(project: Project, found: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
+    if project.is_cluster:
+        for unshared in (from_json(Unshared, each) for each in found):
+            yield Finding("E136", unshared.message, *unshared.fix(project.file))

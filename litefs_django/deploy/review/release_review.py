@@ -98,7 +98,7 @@ class ReleaseReview:
             refusals.add(f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}.")
         if description.errors:  # the visit has failed for the same reason
             return
-        self.findings += self._visited.findings
+        self.findings += [*self._visited.findings, *self._visited.assets]
         if self._visited.obstacles:
             self.warnings.append(f"The visit on this computer is incomplete: {self._visited.obstacles[0]}")
 

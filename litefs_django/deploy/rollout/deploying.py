@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines import health
@@ -261,6 +262,9 @@ class Rollout:
                 raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
             if cluster.primary in found:  # a replica may have got its page from the primary's release
                 health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
+        if len(cluster.deploy.data_nodes) > 1:
+            for unshared in health.read_unshared(each.get("unshared", ()) for each in found.values()):
+                self._console.warn_once(unshared.describe(layout.SETTINGS_FILE))
         if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
             self._check_not_older(release, cluster.primary.facts.current)
         migrated = [machine for machine, result in found.items() if result["is_migrated"]]

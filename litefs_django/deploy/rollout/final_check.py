@@ -30,6 +30,7 @@ _LASTING = {
     Rule.HEARTBEAT_FAILS,
     Rule.OVERLOADED,
     Rule.SCHEDULE_FAILED,
+    Rule.THREAD_DIED,
     Rule.UNREPLICATED,
     Rule.WORKER_EXITS,
 }
@@ -54,7 +55,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         flaws, warnings = visit.result()
     overload = [problem.with_fix for problem in cluster.problems if problem.rule is Rule.OVERLOADED]
     for warning in (*warnings, *overload):
-        console.note(f"Warning: {warning}")
+        console.warn_once(warning)
     console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
     more = (*map(str, cluster.absent.values()), *flaws, *workers, *uploads)
     if problems := cluster.list_problems(*more, without=Rule.OVERLOADED):

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster, Serve
+from tests.support.health import problems, wait_until_healthy
 from tests.support.pages import add_author, authors, held, ran_on
 from tests.support.variants import uvicorn_is_slow
 from tests.support.visitor import Visitor
@@ -19,6 +20,7 @@ VIEWS = "tests.support.project.cycle_views"
 DJANGO: dict[str, Any] = {
     "PAGES": "all",
     "ROOT_URLCONF": VIEWS,
+    "ALLOWED_HOSTS": ["*"],  # AsyncClient always names "testserver"
     "CACHES": {"default": {"BACKEND": f"{VIEWS}.SharedCache"}},
     "EMAIL_BACKEND": "django.core.mail.backends.console.EmailBackend",
 }
@@ -87,6 +89,30 @@ def test_request_finished_can_call_the_primary(site: Cluster) -> None:
     site.replica.wait_for_line("The call has returned.")
     assert add_author(site.primary, "later").status == 200
     assert authors(site.primary) == ["called", "later"]
+
+
+@pytest.mark.slow
+@uvicorn_is_slow
+def test_only_the_visitors_own_request_is_forwarded(site: Cluster) -> None:
+    primary, replica = site.primary, site.replica
+    assert replica.fetch("GET", "/preview/?name=").json == {"node": replica.name, "inner": "draft"}
+    replica.forget_output()
+    assert replica.fetch("GET", "/preview/?name=preview").json == {"node": primary.name, "inner": "draft"}
+    for view in ("batch", "abatch"):
+        assert ran_on(replica.fetch("GET", f"/{view}/?name={view}")) == primary.name
+    assert authors(primary) == ["abatch", "batch", "preview"]
+    assert not replica.found("inner status")
+    primary.wait_for(lambda: len(primary.found("inner status 200")) == 3, "each view has got its response once")
+
+
+@pytest.mark.slow
+def test_a_dead_thread_is_a_problem_until_its_process_ends(start_cluster: MakeCluster) -> None:
+    replica = start_cluster(2, election="static", server="gunicorn", django=DJANGO).replica
+    assert ran_on(replica.fetch("GET", "/threads/")) == replica.name
+    replica.wait_for(lambda: "thread 'careless' has died" in problems(replica), "the status has the problem")
+    assert "careful" not in problems(replica)
+    replica.kill("worker")
+    wait_until_healthy(replica)
 
 
 @pytest.mark.slow

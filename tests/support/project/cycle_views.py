@@ -6,23 +6,29 @@ import multiprocessing
 import os
 import threading
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qs
 
 from django.core.cache import cache
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.locmem import LocMemCache
+from django.core.handlers.base import BaseHandler
 from django.core.mail import send_mail, send_mass_mail
 from django.core.signals import request_finished, request_started
 from django.db import connection, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.middleware.csrf import get_token
+from django.test import AsyncClient, Client, RequestFactory
 from django.urls import path
 from django.utils.crypto import get_random_string
+from django.utils.encoding import force_str
 from django.views.decorators.cache import cache_control
 from django.views.decorators.csrf import csrf_exempt
 
 from litefs_django.decorators import runs_on_primary
+from litefs_django.exceptions import NotPrimaryError
 from tests.support.project import urls
 from tests.support.project.models import Author
 from tests.support.project.views import add, respond, wait
@@ -48,10 +54,8 @@ class SharedCache(BaseCache):
 
 
 def _parameter(name: str, arguments: dict[str, Any]) -> str:
-    query = (
-        arguments["environ"]["QUERY_STRING"] if "environ" in arguments else arguments["scope"]["query_string"].decode()
-    )
-    return str(parse_qs(query).get(name, [""])[0])
+    query = arguments["environ"]["QUERY_STRING"] if "environ" in arguments else arguments["scope"]["query_string"]
+    return str(parse_qs(force_str(query)).get(name, [""])[0])
 
 
 def write_at_start(**arguments: Any) -> None:
@@ -172,7 +176,52 @@ def waits(request: HttpRequest) -> HttpResponse:
     return respond()
 
 
+class Draft(BaseHandler):
+    """Passes a request through MIDDLEWARE, as Wagtail's preview does."""
+
+    def _get_response(self, request: HttpRequest) -> HttpResponse:
+        if name := request.GET["name"]:
+            add(name)
+        return HttpResponse("draft")
+
+
+def _respond_after(inner: Any) -> JsonResponse:
+    print(f"inner status {inner.status_code}", flush=True)
+    return respond(inner=inner.content.decode())
+
+
+def preview(request: HttpRequest) -> JsonResponse:
+    handler = Draft()
+    handler.load_middleware()
+    made_up = RequestFactory().get("/who/", {"name": request.GET["name"]}, headers={"host": request.get_host()})
+    return _respond_after(handler.get_response(made_up))
+
+
+def batch(request: HttpRequest) -> JsonResponse:
+    return _respond_after(Client().post("/post/", {"name": request.GET["name"]}))
+
+
+@transaction.non_atomic_requests
+async def abatch(request: HttpRequest) -> JsonResponse:
+    return _respond_after(await AsyncClient().post("/post/", {"name": request.GET["name"]}))
+
+
+def threads(request: HttpRequest) -> JsonResponse:
+    """Write in two threads, of which one handles the error."""
+
+    def survive() -> None:
+        with suppress(NotPrimaryError):
+            add("careful")
+
+    for target, name in ((survive, "careful"), (partial(add, "careless"), "careless")):
+        thread = threading.Thread(target=target, name=name)
+        thread.start()
+        thread.join()
+    return respond()
+
+
 urlpatterns = [
+    *(path(f"{view.__name__}/", view) for view in (preview, batch, abatch, threads)),
     *(path(f"{view.__name__}/", view) for view in (hooks, mails, code, lasting, stream, fork, waits)),
     path("report/", waits),  # a process remembers a route whose view has written
     *urls.urlpatterns,

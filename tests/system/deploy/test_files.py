@@ -24,6 +24,7 @@ from django.conf import settings
 def change(request, text):
     Path(Entry.objects.get(text=text).picture.path).write_text(request.POST["text"])
     (settings.BASE_DIR / "data/assets/last").write_text(request.POST["text"])
+    Path(settings.STATIC_ROOT, "charts/last.txt").write_text(request.POST["text"])
     return JsonResponse({})
 
 urlpatterns.append(path("change/<text>/", change))
@@ -57,7 +58,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     project.write("data/assets/first", "local")
     printed = project.deploy(*FIRST, "--backup=file:///shared", "--dry-run", "--verbosity=2")
     project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
-    project.append("litefs_settings.py", 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data/assets"]')
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data/assets", "STATIC_ROOT/charts"]')
     assert project.deploy(*FIRST, "--copy-data", "--noinput").endswith("Healthy.\n")
     assert as_site(machines, 3, "cat data/assets/first") == "local"
 
@@ -74,6 +75,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     machines.boot(lost)
     wait_for_problems(machines, lost)
     wait_for_content(machines, url, "after the cut")
+    wait_for_content(machines, "/static/charts/last.txt", "after the cut")
 
     moment = passed_second()
     change(machines, 1, "passport", "a mistake")

@@ -7,7 +7,7 @@ import socket
 import ssl
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
@@ -51,7 +51,7 @@ class Server(BaseHTTPRequestHandler):
         self.wfile.write("|".join(self.headers.get(name, "") for name in names).encode())
 
 
-def write_files(directory: Path, server: str, *, has_peers: bool) -> list[int]:
+def write_files(directory: Path, server: str, *, has_peers: bool, shared_static: Sequence[str] = ()) -> list[int]:
     """Return the ports for visitors, with and without TLS, and those for nodes, of this machine and of its peer."""
     public, plain, own, other = ports = free_ports(4)
     identity = issue_for_https("web1", ("secret",), "localhost", "site.test")
@@ -73,6 +73,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> list[int]:
         "proxy_fix": PROXY_FIX,
         "node": "localhost",
         "peers": [f"localhost:{other}"] if has_peers else [],
+        "shared_static": shared_static,
         "static_releases": ("current", "next", "previous"),
     }
     replacements = {
@@ -141,7 +142,10 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
 
     log = tmp_path / "log"
     with LocalServer(Server) as server:
-        port, plain_port, *_ = write_files(tmp_path, server.url, has_peers=request.param != "alone")
+        shared = ["charts"] if request.param == "short way" else []
+        port, plain_port, *_ = write_files(
+            tmp_path, server.url, has_peers=request.param != "alone", shared_static=shared
+        )
         if request.param == "short way":
             grant_lease(tmp_path)
         with running(program, tmp_path) as process:
@@ -154,6 +158,8 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
 
 def test_templates(get: Get, tmp_path: Path) -> None:
     check_host_and_static_files(get)
+    is_shared = "/static/charts/" in (tmp_path / "Caddyfile").read_text()
+    assert get("/static/charts/a.png") == ((200, "", "site.test") if is_shared else (404, "", ""))
     check_proxies(get)
     check_own_urls(get, tmp_path / "p")
 

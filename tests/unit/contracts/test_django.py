@@ -10,10 +10,12 @@ from typing import Any
 from unittest.mock import DEFAULT, AsyncMock, Mock, patch
 
 import pytest
+from asgiref.sync import async_to_sync
 from django import conf
 from django.apps import AppConfig
 from django.apps.registry import Apps
 from django.contrib.sessions.middleware import SessionMiddleware
+from django.contrib.staticfiles.handlers import StaticFilesHandler
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
@@ -24,7 +26,7 @@ from django.core.signals import got_request_exception, request_finished, request
 from django.db import models, transaction
 from django.db.models.fields.files import FieldFile, FileDescriptor, ImageFieldFile
 from django.http import HttpRequest, HttpResponse
-from django.test import RequestFactory, override_settings, utils
+from django.test import AsyncClient, Client, RequestFactory, override_settings, utils
 from django.urls import ResolverMatch, URLResolver
 from django.urls.resolvers import RegexPattern
 from django.utils._os import safe_join
@@ -55,6 +57,21 @@ def test_the_handler_lets_the_view_be_wrapped() -> None:
     handler.resolve_request = Mock(return_value=ResolverMatch(view, (), {}))  # type: ignore[method-assign]
     with patch.object(base.BaseHandler, "make_view_atomic", return_value=lambda request: HttpResponse(status=202)):
         assert handler.get_response(RequestFactory().get("/")).status_code == 202
+
+
+@covers("BaseHandler.get_response", "BaseHandler.get_response_async")
+def test_each_client_asks_the_handler() -> None:
+    with patch.object(base.BaseHandler, "get_response", return_value=HttpResponse(status=202)):
+        assert Client().get("/").status_code == 202
+    with patch.object(base.BaseHandler, "get_response_async", return_value=HttpResponse(status=202)):
+        assert async_to_sync(AsyncClient().get)("/").status_code == 202
+
+
+@covers("StaticFilesHandler._should_handle")
+@override_settings(STATIC_URL="/static/")
+def test_the_development_server_tells_which_paths_it_serves() -> None:
+    handler = StaticFilesHandler(Mock())
+    assert [handler._should_handle(path) for path in ("/static/a", "/media/a")] == [True, False]
 
 
 @covers("response_for_exception")

@@ -197,3 +197,8 @@ def test_the_temporary_directory_is_chosen_again(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", None)
     assert tempfile.gettempdir() == str(tmp_path)
+
+
+@covers("Thread._target")
+def test_a_thread_keeps_its_function() -> None:
+    assert vars(threading.Thread(target=print))["_target"] is print

@@ -196,3 +196,29 @@ def test_the_first_deploy_copies_the_keys_of_the_local_nodes(checkout: Checkout)
     assert checkout.deploy(*FIRST).has_begun
     code = 'print(settings.LITEFS_DEPLOY["PUBLIC_UPLOADS"], *settings.ONLINE_LITEFS["SHARED_DIRECTORIES"])'
     assert checkout.printed_on_machine(code) == "True var/exports"
+
+
+@pytest.mark.slow
+def test_a_picture_fails_for_the_owner_too(checkout: Checkout) -> None:
+    configure(checkout)
+    code = """
+    storage.save("a.png", io.BytesIO())
+    client.force_login(User.objects.create(is_superuser=True))
+    headers = [{}, *({"sec-fetch-dest": each} for each in ("document", "empty", "image", "video"))]
+    print(*(client.get("/media/a.png", headers=each).status_code for each in headers))
+    """
+    assert checkout.printed_on_machine(START + code) == "200 200 200 403 403"
+
+
+@pytest.mark.slow
+def test_public_uploads_have_djangos_names_and_urls(checkout: Checkout) -> None:
+    configure(checkout)
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True'})
+    code = """
+    for name in ("a.pdf", "a.pdf", "own/ä b.pdf"):
+        url = storage.url(name := storage.save(storage.generate_filename(name), io.BytesIO()))
+        print(url, client.get(url).status_code)
+        storage.delete(name)
+    """
+    expected = "/media/a.pdf 200\n/media/a.pdf 200\n/media/own/%C3%A4_b.pdf 200"
+    assert checkout.printed_on_machine(START + code) == expected

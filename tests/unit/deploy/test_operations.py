@@ -349,16 +349,15 @@ def test_fixes_on_a_deployed_site(rule: Rule, arguments: str, monkeypatch: pytes
 @pytest.mark.exhaustive
 def test_other_packages(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--dry-run").warnings.isdisjoint({"W015", "W016", "W034"})
-    start = "def start():\n    BackgroundScheduler().start()"
-    checkout.add({"shop/management/commands/jobs.py": start, "shop/old.py": "# BackgroundScheduler()"})
+    start = "threading.Thread(target=time.sleep, args=[{}], daemon=True).start()"
+    checkout.add({"shop/wsgi.py": f"import threading, time\n{start.format(0.1)}"})
     assert "W016" not in checkout.manage("litefs_check", "--site").stdout
-    checkout.add(
-        {"shop/jobs.py": start, "dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'}
-    )
+    checkout.add({"shop/wsgi.py": start.format(3600)})
+    checkout.add({"dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'})
     engine = 'database = settings.DATABASES["default"]\nengine = create_engine("sqlite:///" + database["NAME"])'
     checkout.add({"shop/management/commands/report.py": engine})
     assert checkout.deploy(*FIRST, "--dry-run").warnings >= {"W015", "W016", "W034"}
     found = checkout.manage("litefs_check", "--site").stdout
     assert "(litefs_django.W015) django-dbbackup" in found
-    assert "shop/jobs.py: a scheduler" in found
+    assert "each process of each node: time.sleep." in found
     assert "report.py: this code seems to open a database" in found

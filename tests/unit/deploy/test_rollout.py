@@ -97,9 +97,8 @@ def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_, **options: ([], []))
     monkeypatch.setattr(final_check, "_OLD_CONNECTIONS", 0)
     final_check.finish(cluster, console, Mock(workers=[], other_domains=[]))
-    warning, _, verdict = (call.args[0] for call in console.note.call_args_list)
-    assert warning.startswith("Warning: It is overloaded.\n  Fix (overloaded): ")
-    assert verdict == "Healthy, except for the overload."
+    assert console.warn_once.call_args.args[0].startswith("It is overloaded.\n  Fix (overloaded): ")
+    assert console.note.call_args.args[0] == "Healthy, except for the overload."
 
 
 def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: pytest.MonkeyPatch) -> None:

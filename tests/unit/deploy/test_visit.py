@@ -80,7 +80,6 @@ def test_page_behind_a_login(status: int) -> None:
     ("response", "warning"),
     [
         (page('<link rel="shortcut icon" href="a.ico">'), "a.ico has the status 404"),
-        (page('<img src="/media/a.png">'), "PUBLIC_UPLOADS"),
         (Response(302, "/elsewhere"), "other.test, which was not checked"),
         (Response(404), "no stylesheet or script was checked"),
     ],
@@ -89,6 +88,10 @@ def test_warnings(response: Response, warning: str) -> None:
     found = visit({"/": response})
     assert not found.flaws
     assert warning in found.warnings[0]
+
+
+def test_a_refused_picture_is_a_flaw() -> None:
+    assert "PUBLIC_UPLOADS" in visit({"/": page('<img src="/media/a.png">')}).flaws["refused image"]
 
 
 def test_missing_page() -> None:

@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django import current_request
 from litefs_django.current_request import RequestState, StopReason
+from litefs_django.db import dying_threads
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
@@ -115,6 +116,8 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     # and UPDATE, but not of DELETE, which removes expired entries.
     if is_for_cache and sql.startswith("DELETE"):
         return
+    if isinstance(error, NotPrimaryError) and not current_request.is_in_response():
+        dying_threads.watch(error)
     raise error from cause
 
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from litefs_django.deploy.on_machine.site_files.directories import link, receive
+from litefs_django.deploy.on_machine.site_files.directories import link, link_shared, receive
 from litefs_django.deploy.on_machine.site_files.moving import digest
 from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, Places, files_in, store
+from litefs_django.deploy.on_machine.site_files.unshared import find_in_release, own_directories
 from litefs_django.deploy.on_machine.site_files.uploads import find_uploads, pack_uploads, update_ledger
 
 _EXAMPLES = 3
-_CODE_SUFFIXES = (".py", ".html", ".css", ".js")
 
 
 def rescue(places: Places, release: InstalledRelease) -> None:
@@ -50,7 +51,7 @@ def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) 
     where = os.path.commonpath([path.parent for path in files])
     uploads_prefix = f"site/{current.uploads}/"
     names = [name for name in files.values() if name.startswith("site/") and not name.startswith(uploads_prefix)]
-    directories = _suggest_directories(current, names)
+    directories = own_directories(current.installed, names)
     return {
         "where": where,
         "count": len(files),
@@ -59,34 +60,15 @@ def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) 
     }
 
 
-def _suggest_directories(release: InstalledRelease, names: Iterable[str]) -> set[Path]:
-    """Return the entries of DIRECTORIES that would keep these files."""
-    with_files: set[Path] = set()
-    with_code: set[Path] = set()
-    for path in map(Path, release.installed):
-        if path.name.startswith("."):
-            continue
-        with_files.update(path.parents)
-        if path.suffix in _CODE_SUFFIXES:
-            with_code.update(path.parents)
-    # Deploys would no longer update the code in a kept directory.
-    directories = {Path(name).parent for name in names} - with_code
-    found = set()
-    for directory in directories:
-        # Prefer the highest parent in which the release has installed nothing.
-        unshipped_parents = [parent for parent in directory.parents if parent not in with_files]
-        found.add(unshipped_parents[-1] if unshipped_parents else directory)
-    return {directory for directory in found if found.isdisjoint(directory.parents)}
-
-
 def main(site: str, state: str, command: str, argument: str = "") -> None:
     places = Places(Path(site), Path(state))
     commands: dict[str, Callable[[], object]] = {
         "link": lambda: link(places, places.release(argument), places.release(argument).directories),
-        "link_shared": lambda: link(places, places.release(argument), places.release(argument).shared),
+        "link_shared": lambda: link_shared(places, places.release(argument)),
         "list": lambda: {name: digest(path) for name, path in places.release(argument).files()},
         "rescue": lambda: rescue(places, places.release(argument)),
         "survey": lambda: survey(places, Path(argument)),
+        "unshared": lambda: [asdict(each) for each in find_in_release(places.current.path, Path.cwd())],
         "receive": lambda: receive(places, Path(argument).resolve()),
         "pack_uploads": lambda: pack_uploads(places, sys.stdout.buffer),
         "update_ledger": lambda: update_ledger(places.state, json.load(sys.stdin)),

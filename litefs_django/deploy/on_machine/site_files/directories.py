@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
@@ -19,6 +20,7 @@ from litefs_django.deploy.on_machine.site_files.moving import (
     remove_empty_directories,
 )
 from litefs_django.deploy.on_machine.site_files.places import ASIDE, InstalledRelease, Places, files_in, store
+from litefs_django.deploy.on_machine.site_files.unshared import below_static
 
 
 def link(places: Places, release: InstalledRelease, directories: Iterable[str]) -> None:
@@ -32,6 +34,23 @@ def link(places: Places, release: InstalledRelease, directories: Iterable[str]) 
             _merge_rescued(places, rescued, directory)
         if not release.may_have_run:
             _merge(places, release, directory)
+
+
+def link_shared(places: Places, release: InstalledRelease) -> None:
+    """Link the shared directories of a new release. Those below STATIC_ROOT get a second link there."""
+    link(places, release, release.shared.values())
+    for name, directory in release.shared.items():
+        for below in below_static([name]):
+            kept = places.kept / directory
+            # The site's cache may remember that the running release has written these files.
+            for installed in (places.current, release):
+                for relative, path in files_in(installed.path / "static" / below):
+                    place(path, kept.resolve() / relative)
+            own = release.path / "static" / below
+            if is_plain(own):
+                shutil.rmtree(own, ignore_errors=True)
+                own.parent.mkdir(parents=True, exist_ok=True)
+                own.symlink_to(kept)
 
 
 def _merge_rescued(places: Places, rescued: Path, directory: str) -> None:

@@ -96,8 +96,8 @@ class InstalledRelease:
         return list(self._manifest.get("directories", ()))
 
     @cached_property
-    def shared(self) -> list[str]:
-        return list(self._manifest.get("shared", {}).values())
+    def shared(self) -> dict[str, str]:
+        return dict(self._manifest.get("shared", {}))
 
     @cached_property
     def uploads(self) -> str:

@@ -1,0 +1,29 @@
+"""Serves the shared directories below STATIC_ROOT. Caddy leaves these to the site, because it cannot read a mount."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import MiddlewareNotUsed
+from django.http import HttpRequest
+from django.http.response import HttpResponseBase
+from django.utils.deprecation import MiddlewareMixin
+from django.views.static import serve
+
+from litefs_django.deploy.on_machine.site_files.unshared import below_static
+
+
+class SharedStaticFiles(MiddlewareMixin):
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        names = below_static(settings.LITEFS_DEPLOY.get("SHARED_DIRECTORIES", ()))  # type: ignore[misc]
+        if not names:
+            raise MiddlewareNotUsed
+        super().__init__(get_response)
+        self._prefixes = tuple(f"{settings.STATIC_URL}{name}/".lower() for name in names)  # Caddy ignores the case
+
+    def process_request(self, request: HttpRequest) -> HttpResponseBase | None:
+        if request.path.lower().startswith(self._prefixes):
+            return serve(request, request.path[len(settings.STATIC_URL or "") :], settings.STATIC_ROOT)
+        return None

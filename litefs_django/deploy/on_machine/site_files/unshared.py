@@ -1,0 +1,136 @@
+"""Finds the files that the site has written on one node, and tells its owner how to share them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from litefs_django.deploy.on_machine.site_files.moving import walk
+
+STATIC = "STATIC_ROOT"  # begins an entry of SHARED_DIRECTORIES that is below that directory
+
+_CODE_SUFFIXES = (".py", ".html", ".css", ".js")
+_DATABASE = re.compile(r"\.(sqlite3?|db)(-\w+)?$")
+_OF_ONE_NODE = re.compile(r"\.(log(\.[\d-]+)?|pid|lock|djcache)$")
+
+
+@dataclass(frozen=True)
+class Unshared:
+    """The new files in one directory, which is named as in LITEFS_DEPLOY. `digest` is that of their names."""
+
+    directory: str
+    example: str
+    digest: str
+    is_own: bool  # True if the directory has nothing that a deploy must update
+
+    @property
+    def is_static(self) -> bool:
+        return Path(self.directory).is_relative_to(STATIC)
+
+    @property
+    def message(self) -> str:
+        return f"The site has written files in {self.directory!r} that the other nodes lack, such as {self.example!r}."
+
+    def fix(self, file: str) -> tuple[str, list[str]]:
+        """Return the hint, and the lines to add to the settings `file`."""
+        if _DATABASE.search(self.example) and not self.is_static:
+            return "SQLite files cannot be shared. Add the database to DATABASES.", []
+        hint = ""
+        if self.is_static:
+            hint = "If they are built from your assets, let BUILD do that (with django-compressor: COMPRESS_OFFLINE). "
+        if not self.is_own:
+            return f"{hint}A deploy replaces this directory, so let the site write into one of its own.", []
+        if _OF_ONE_NODE.search(self.example) and not self.is_static:
+            return f"To let each node keep its own, add to {file}:", [adding_line("DIRECTORIES", [self.directory])]
+        return f"{hint}To share the files, add to {file}:", [adding_line("SHARED_DIRECTORIES", [self.directory])]
+
+    def describe(self, file: str) -> str:
+        hint, lines = self.fix(file)
+        return "\n      ".join([f"{self.message}\n  {hint}", *lines])
+
+
+def below_static(entries: Iterable[str]) -> list[str]:
+    """Return those entries of SHARED_DIRECTORIES that are below STATIC_ROOT, relative to that."""
+    return [os.path.relpath(each, STATIC) for each in entries if Path(each).is_relative_to(STATIC)]
+
+
+def adding_line(key: str, names: Iterable[str]) -> str:
+    return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({json.dumps(sorted(set(names)), ensure_ascii=False)})'
+
+
+def find_unshared(
+    project: Path | None, root: Path, since: int, skipped: Collection[Path] = (), collected: Iterable[str] = ()
+) -> list[Unshared]:
+    """Return what was written below `root` after the Unix time `since`, in nanoseconds.
+
+    `project` is the directory of manage.py, or None if `root` is STATIC_ROOT. `collected` are the files that a deploy
+    would add to `root`.
+    """
+    written, installed = _split_by_age(root, since, skipped)
+    if not written:
+        return []
+    directories = own_directories([*installed, *collected], written, is_all_code=project is None)
+    found = []
+    for directory, names in _group(written, directories).items():
+        name = str(STATIC / directory) if project is None else os.path.relpath(root / directory, project)
+        digest = hashlib.sha256(ascii(names).encode()).hexdigest()
+        is_own = directory in directories and name.isprintable()
+        found.append(Unshared(name, os.path.relpath(names[0], directory), digest, is_own))
+    return found
+
+
+def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[list[str], list[str]]:
+    """Return the names of the newer files, and those of the others. Programs cannot set a ctime."""
+    written: list[str] = []
+    installed: list[str] = []
+    with suppress(OSError):  # the site may be removing a directory; the next search finds the rest
+        for path in walk(root, skipped):
+            if path.parent.name != "__pycache__":
+                with suppress(FileNotFoundError):
+                    is_written = not path.is_symlink() and path.stat().st_ctime_ns > since
+                    (written if is_written else installed).append(str(path.relative_to(root)))
+        return sorted(written), installed
+    return [], []
+
+
+def _group(names: Iterable[str], directories: Collection[Path]) -> Mapping[Path, list[str]]:
+    groups = defaultdict(list)
+    for name in names:
+        parents = Path(name).parents
+        groups[next((each for each in parents if each in directories), parents[0])].append(name)
+    return groups
+
+
+def own_directories(installed: Iterable[str], written: Iterable[str], *, is_all_code: bool = False) -> set[Path]:
+    """Return the directories that would keep the written files, and that contain none of the release's code."""
+    with_files = {Path()}
+    with_code = {Path()}
+    for path in map(Path, installed):
+        if path.name.startswith("."):
+            continue
+        with_files.update(path.parents)
+        if is_all_code or path.suffix in _CODE_SUFFIXES:
+            with_code.update(path.parents)
+    # Deploys would no longer update the code in a kept directory.
+    directories = {Path(name).parent for name in written} - with_code
+    found = set()
+    for directory in directories:
+        # Prefer the highest parent in which the release has installed nothing.
+        unshipped_parents = [parent for parent in directory.parents if parent not in with_files]
+        found.add(unshipped_parents[-1] if unshipped_parents else directory)
+    return {directory for directory in found if found.isdisjoint(directory.parents)}
+
+
+def find_in_release(release: Path, project: Path) -> list[Unshared]:
+    """Return what was written since the installation. Machine format 3 does not record its end."""
+    with suppress(FileNotFoundError):
+        since = (release / "files.json").stat().st_mtime_ns
+        return [*find_unshared(project, release / "site", since), *find_unshared(None, release / "static", since)]
+    return []

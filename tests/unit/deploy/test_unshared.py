@@ -1,0 +1,68 @@
+"""Files that the site has written on one node, and the directories below STATIC_ROOT that share them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy.machines import health
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared
+from tests.support.machine import wait_until
+from tests.unit.deploy.disk import Disk, read, write
+
+INSTALLED = {"manage.py": "", "shop/views.py": "", "data/seed.json": ""}
+
+
+def after_installing(directory: Path) -> int:
+    """Return a time after that of the existing files, and before that of later ones."""
+    clock = directory.with_name("clock")
+    clock.touch()
+    since = clock.stat().st_ctime_ns
+    wait_until(lambda: clock.write_text("tick") and clock.stat().st_ctime_ns > since, "the clock has advanced")
+    return since
+
+
+@pytest.mark.parametrize(
+    ("name", "directory", "fix"),
+    [
+        ("charts/2027/a.png", "charts", '"SHARED_DIRECTORIES", []).extend(["charts"])'),
+        ("data/seed.json", "data", '"SHARED_DIRECTORIES", []).extend(["data"])'),
+        ("logs/site.log", "logs", '"DIRECTORIES", []).extend(["logs"])'),
+        ("queue/jobs.sqlite3", "queue", "SQLite files cannot be shared."),
+        ("shop/report.pdf", "shop", "let the site write into one of its own."),
+    ],
+)
+def test_the_fix_fits_the_file(tmp_path: Path, name: str, directory: str, fix: str) -> None:
+    project = write(tmp_path / "site", INSTALLED)
+    since = after_installing(project)
+    write(project, {"shop/__pycache__/views.pyc": ""})
+    assert find_unshared(project, project, since) == []
+    write(project, {name: "new"})
+    (found,) = find_unshared(project, project, since)
+    assert found.directory == directory
+    assert fix in found.describe("litefs_settings.py")
+
+
+@pytest.mark.parametrize(("digests", "is_flaw"), [(["a", "a"], False), (["a", "b"], True), (["a", None], True)])
+def test_a_static_file_that_a_machine_lacks_is_a_flaw(digests: list[str | None], is_flaw: bool) -> None:
+    lists = [[asdict(Unshared("STATIC_ROOT/CACHE", "a.css", each, is_own=True))] if each else [] for each in digests]
+    cluster = Mock(deploy=Mock(data_nodes=lists))
+    cluster.each.return_value = dict(enumerate(map(json.dumps, lists)))
+    found = health._check_unshared(cluster)
+    assert (len(found.flaws), len(found.warnings)) == ((1, 0) if is_flaw else (0, 1))
+
+
+@pytest.mark.slow
+def test_sharing_keeps_the_static_files_of_the_running_release(tmp_path: Path) -> None:
+    disk = Disk(tmp_path / "web1", tmp_path / "state")
+    write(disk.install("old").with_name("static"), {"CACHE/old.css": "old"})
+    disk.switch("old")
+    build = 'mkdir -p "${0%/*}/static/CACHE"; printf new > "${0%/*}/static/CACHE/new.css"'
+    site = disk.install("new", build=build, shared={"STATIC_ROOT/CACHE": "STATIC_ROOT/CACHE"})
+    link = site.with_name("static") / "CACHE"
+    assert link.resolve().is_relative_to(disk.state)
+    assert read(link) == {"old.css": "old", "new.css": "new"}
