@@ -16,9 +16,13 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import check, cluster_settings, valid_settings
 from litefs_django.checks.caches_sessions_uploads import is_shared, nodes_litefs
 
+_SCHEDULER = re.compile(
+    rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M
+)
 _OWN_CONNECTION = re.compile(rb"^[^#\n]*\b(create_(async_)?engine|(sqlite3|aiosqlite|apsw)\.[cC]onnect\w*)\(", re.M)
 _DATABASE_NAME = re.compile(rb"""^[^#\n]*\b(DATABASES|settings_dict)\b[\s\S]{0,300}?["']NAME["'][])]""", re.M)
 _NOT_ON_NODES = re.compile(r"(^|/)(tests?|benchmarks|site-packages|node_modules|\.\w+)/|(^|/)tests?(_|\.)")
+_NOT_IN_SERVER = re.compile(rf"(^|/)(management|migrations)/|{_NOT_ON_NODES.pattern}")
 
 
 @check("project", valid_settings)
@@ -78,8 +82,19 @@ def dbbackup_warnings() -> Iterator[CheckMessage]:
         )
 
 
+def scheduler_warnings() -> Iterator[CheckMessage]:
+    if files := sorted({str(path) for path in _own_files(_NOT_IN_SERVER) if _SCHEDULER.search(_read(path))}):
+        yield Warning(
+            f"{', '.join(files)}: a scheduler that starts with the site runs its jobs in each process of each node. "
+            "They run several times, and their writes fail on replicas.",
+            hint='Start it in a management command that runs only on the primary (LITEFS_DEPLOY["WORKERS"], or '
+            'litefs_run --on-primary). If you do, silence "litefs_django.W016".',
+            id="litefs_django.W016",
+        )
+
+
 def own_connection_warnings() -> Iterator[CheckMessage]:
-    if files := sorted({str(path) for path in _own_files() if _connects_by_name(_read(path))}):
+    if files := sorted({str(path) for path in _own_files(_NOT_ON_NODES) if _connects_by_name(_read(path))}):
         yield Warning(
             f"{', '.join(files)}: this code seems to open a database by its NAME, without Django. On a node, it then "
             "uses another file, or its writes are neither forwarded nor confirmed.",
@@ -92,7 +107,7 @@ def _connects_by_name(source: bytes) -> bool:
     return b"NAME" in source and bool(_OWN_CONNECTION.search(source) and _DATABASE_NAME.search(source))
 
 
-def _own_files() -> Iterator[Path]:
+def _own_files(excluded: re.Pattern[str]) -> Iterator[Path]:
     """Yield the project's own modules, also those that are not imported yet."""
     directories = {Path(app.path) for app in apps.get_app_configs() if not app.name.startswith(("django.", "litefs_"))}
     for name in (settings.WSGI_APPLICATION, getattr(settings, "ROOT_URLCONF", None)):
@@ -101,7 +116,7 @@ def _own_files() -> Iterator[Path]:
     for directory in directories:
         if {"site-packages", "dist-packages"}.isdisjoint(directory.parts):
             paths = directory.rglob("*.py")
-            yield from (path for path in paths if not _NOT_ON_NODES.search(path.relative_to(directory).as_posix()))
+            yield from (path for path in paths if not excluded.search(path.relative_to(directory).as_posix()))
 
 
 def _read(path: Path) -> bytes:

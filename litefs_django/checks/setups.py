@@ -26,7 +26,7 @@ class Setup(Enum):
 
 
 def current_setup() -> Setup:
-    """Return the set-up for which these settings are written, also while LiteFS is disabled."""
+    """Return the set-up that the settings describe, even if LiteFS is disabled."""
     litefs = nodes_litefs()
     if hasattr(settings, SHARES_MEDIA_ROOT) or "MACHINES" in getattr(settings, "LITEFS_DEPLOY", ()):
         return Setup.DEPLOYED

@@ -8,13 +8,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
+from django.conf import settings
 from django.core.checks import CheckMessage, Warning
-from django.core.servers.basehttp import get_internal_wsgi_application
+from django.utils.module_loading import import_string
 
-from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import check, valid_settings
+from litefs_django.checks.other_packages import scheduler_warnings
 
+_ID = "litefs_django.W016"
+_LOAD_TIMEOUT = 30.0  # seconds
 _START_TIME = 1.0  # seconds; a thread that ends sooner belongs to the start
 _WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "logging.")  # these only work for others
 
@@ -24,23 +27,36 @@ def check_threads(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     return thread_warnings()
 
 
+def load_applications() -> None:
+    """Start the threads of wsgi.py, asgi.py and the middleware. They run the site's jobs, so call this in isolation."""
+
+    def load() -> None:
+        for name in filter(None, (settings.WSGI_APPLICATION, getattr(settings, "ASGI_APPLICATION", None))):
+            with suppress(Exception):  # the server reports it
+                import_string(name)
+
+    if _ID not in settings.SILENCED_SYSTEM_CHECKS:
+        # As under runserver, the site's threads inherit `daemon`, so this process can still end.
+        loader = threading.Thread(target=load, daemon=True)
+        loader.start()
+        loader.join(_LOAD_TIMEOUT)
+
+
 def thread_warnings() -> Iterator[CheckMessage]:
-    # On a node, an import could query a database that hangs, and litefs_check must still end.
-    if not conf.is_enabled():
-        with suppress(Exception):  # the server reports it
-            get_internal_wsgi_application()  # wsgi.py and the middleware may start threads, too
     codes = {thread: code for thread in threading.enumerate() if (code := _code_of(thread))}
     deadline = time.monotonic() + _START_TIME
     for thread in codes:
         thread.join(max(0.0, deadline - time.monotonic()))
     if names := sorted({code for thread, code in codes.items() if thread.is_alive()}):
         yield Warning(
-            f"The site starts threads that run in each process of each node: {', '.join(names)}. Their jobs run "
-            "several times, and their writes fail on replicas.",
+            f"The site starts threads that run in each process of each node: {', '.join(names)}. If they run "
+            "jobs, these run several times, and their writes fail on replicas.",
             hint='Start such a job in a management command that runs on the primary (LITEFS_DEPLOY["WORKERS"], or '
-            'litefs_run --on-primary). If the threads do no jobs, silence "litefs_django.W016".',
-            id="litefs_django.W016",
+            'litefs_run --on-primary). If every process needs these threads, silence "litefs_django.W016".',
+            id=_ID,
         )
+    else:
+        yield from scheduler_warnings()  # one may start only under a certain server, or run without a thread
 
 
 def _code_of(thread: threading.Thread) -> str:

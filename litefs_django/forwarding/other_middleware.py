@@ -33,7 +33,7 @@ def convert_forward_requests() -> None:
 
 @cache
 def stop_outer_views() -> None:
-    """If ForwardRequest stops a request that a view has made up, stop that view too: it must not use the 503."""
+    """If ForwardRequest stops an inner request, stop the view that has built it, too: it must not use the 503."""
     get_response = base.BaseHandler.get_response
     get_response_async = base.BaseHandler.get_response_async
 

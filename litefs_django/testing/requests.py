@@ -23,7 +23,7 @@ from litefs_django import conf, current_request
 from litefs_django.current_request import RequestState
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.forwarding import cache_changes, function_calls, read_or_write, sent_mail
-from litefs_django.forwarding.other_middleware import convert_forward_requests, is_forward_request
+from litefs_django.forwarding.other_middleware import convert_forward_requests, is_forward_request, stop_outer_views
 from litefs_django.side_effects import SideEffects
 from litefs_django.testing.simulation import Simulation, is_in_transaction, is_replicated
 
@@ -127,20 +127,23 @@ def _forwarding_functions(simulation: Simulation) -> AbstractContextManager[Any]
     return patch.object(function_calls, "run", call_function)
 
 
+def _prepare(handler: base.BaseHandler, prepared: set[base.BaseHandler]) -> None:
+    """A client that was used before has loaded its middleware without `convert_forward_requests`."""
+    if handler not in prepared:
+        handler.load_middleware(is_async=isinstance(handler, AsyncClientHandler))
+        prepared.add(handler)
+
+
 def forwarding(simulation: Simulation) -> ExitStack:
     """Forward the requests of all test clients, and the calls of @runs_on_primary, until the stack closes."""
     handle = ClientHandler.__call__
     ahandle = AsyncClientHandler.__call__
     prepared: set[base.BaseHandler] = set()
 
-    def prepare(handler: base.BaseHandler) -> None:
-        """A client that was used before has loaded its middleware without `convert_forward_requests`."""
-        if handler not in prepared:
-            handler.load_middleware(is_async=isinstance(handler, AsyncClientHandler))
-            prepared.add(handler)
-
     def forward(handler: ClientHandler, environ: dict[str, Any]) -> Any:
-        prepare(handler)
+        _prepare(handler, prepared)
+        if current_request.get() is not None:  # an inner request is part of its view
+            return handle(handler, environ)
         hooks = _count_hooks()
         body = environ["wsgi.input"].read()
         attempts = _Attempts(simulation, WSGIRequest(environ | {"wsgi.input": BytesIO(body)}))
@@ -152,7 +155,9 @@ def forwarding(simulation: Simulation) -> ExitStack:
             _clean_up(attempts.stopped, hooks)
 
     async def aforward(handler: AsyncClientHandler, scope: dict[str, Any]) -> Any:
-        prepare(handler)
+        _prepare(handler, prepared)
+        if current_request.get() is not None:
+            return await ahandle(handler, scope)
         hooks = await sync_to_async(_count_hooks)()
         body = scope["_body_file"].read() if "_body_file" in scope else b""
         attempts = _Attempts(simulation, ASGIRequest(scope, BytesIO(body)))
@@ -166,6 +171,7 @@ def forwarding(simulation: Simulation) -> ExitStack:
     cache_changes.track()
     sent_mail.track()
     convert_forward_requests()
+    stop_outer_views()
     stack = ExitStack()
     stack.enter_context(_running_hooks_once())
     stack.enter_context(patch.object(ClientHandler, "__call__", forward))

@@ -84,7 +84,7 @@ def missing_route(settings: LiteFSSettings, primary: Node, replica: str = "") ->
     if not is_named and settings.forwarding == "replay":
         return "Set lease.hostname in litefs.yml to the id of the primary's machine."
     if settings.cluster.is_listed:
-        return 'Add it to LITEFS["NODES"], or set lease.hostname in litefs.yml to its name there.'
+        return 'Add it to LITEFS["NODES"], or set lease.hostname in litefs.yml to the name that NODES has for it.'
     if not is_named:
         return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, without {name}, like 'http://primary:8000'."
     return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, like 'http://{name}:8000'."

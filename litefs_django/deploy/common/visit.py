@@ -67,6 +67,8 @@ class Findings:
     flaws: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     is_down: bool = False
+    # Images with a 403. They are flaws only if they are uploads, because a view may refuse strangers on purpose.
+    refusals: dict[str, str] = field(default_factory=dict)
 
 
 def fetch(connect: Callable[[str], socket.socket], url: str, headers: Mapping[str, str]) -> Response:
@@ -259,11 +261,10 @@ class Visit:
         with ThreadPoolExecutor(_CONNECTIONS) as pool:
             flaws = list(pool.map(self._asset_flaw, kinds, kinds.values()))
         for (asset, kind), flaw in zip(kinds.items(), flaws, strict=True):
-            if flaw.endswith(_PUBLISH) and kind == "image":
-                # A page may show other pictures at each visit, so they share one key.
-                self._found.flaws.setdefault("refused image", f"The image {asset} {flaw}")
-            elif flaw and kind == "image":
+            if flaw and kind == "image":
                 self._found.warnings.append(f"The image {asset} {flaw}")
+                if flaw.endswith(_PUBLISH):  # a page may show other images at each visit, so they share one key
+                    self._found.refusals.setdefault("refused image", f"The image {asset} {flaw}")
             elif flaw:
                 without_version = re.sub(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))", "", asset)
                 self._found.flaws[without_version] = f"The {kind} {asset} {flaw}"

@@ -194,6 +194,6 @@ class _Visitor:
         """Only a refusal counts, because this computer may lack the file."""
         with self._lock, suppress(Exception):
             found = self._client.get(target, secure=True, headers={"sec-fetch-dest": "image"})
-            if found.status_code == 403:
+            if found.status_code == 403 and "signature=" not in target:  # production's key may have signed it
                 self.refused.setdefault(found.resolver_match.kwargs["name"], self._page)
         return Response(200)

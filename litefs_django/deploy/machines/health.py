@@ -91,9 +91,9 @@ def _check_unshared(cluster: Cluster) -> Findings:
 
 
 def read_unshared(lists: Iterable[Iterable[Mapping[str, Any]]]) -> list[Unshared]:
-    """Return each directory in the machines' lists once."""
+    """Return the first few directories in the machines' lists, static ones first."""
     found = {each["directory"]: from_json(Unshared, each) for each in chain.from_iterable(lists)}
-    return list(found.values())[:_MAX_LINES]
+    return sorted(found.values(), key=lambda each: not each.is_static)[:_MAX_LINES]
 
 
 def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:
@@ -108,7 +108,7 @@ def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str
         return
     address = None if cluster.deploy.balancer else public_address(cluster.primary, release.domain)
     running = PublicSide(cluster.primary, address).visit(_domains(release), release.check_path)
-    new = [text for key, text in flaws.items() if key not in running.flaws]
+    new = [text for key, text in flaws.items() if key not in running.flaws | running.refusals]
     if new and not running.is_down:
         listed = "\n- ".join(_shorten(new))
         raise DeployError(

@@ -94,7 +94,8 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
         is_found = any(os.path.exists(f"{root}/static/{name}") for root in roots)
         return Response(200 if is_found else 404)
 
-    return Visit(get_like_caddy, domains, lambda path: is_static(path) or is_upload(path)).check(path).flaws
+    found = Visit(get_like_caddy, domains, lambda path: is_static(path) or is_upload(path)).check(path)
+    return found.flaws | found.refusals
 
 
 def is_upload(path: str) -> bool:

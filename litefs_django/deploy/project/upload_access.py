@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 
+from django.apps import apps
 from django.conf import settings
 from django.core.management import get_commands, load_command_class
 from django.urls import resolve
@@ -27,6 +28,8 @@ def has_uploads() -> bool:
 
 def suggests_everyone() -> bool:
     """Return True if runserver gives an upload to each visitor. This makes no request, which could write."""
+    if apps.is_installed("wagtail.documents"):
+        return False
     path = f"{settings.MEDIA_URL}a.jpg"
     with suppress(Exception):  # the checks report a site that does not load
         if settings.MEDIA_URL == "/" or import_string("litefs_django.files.signed_storage.requires_login")():
@@ -44,7 +47,7 @@ def suggests_everyone() -> bool:
 
 
 def assume(console: Console, subject: str) -> bool:
-    """Return the suggestion, and say so."""
+    """Print the suggested answer, and return True if it is "everyone"."""
     is_public = suggests_everyone()
     console.note(f"{subject} that {_READERS[is_public]}. {_reason(is_public)} The first deploy asks.")
     return is_public
@@ -56,11 +59,14 @@ def ask(console: Console, file: str) -> bool:
         is_public = suggests_everyone()
         options = "".join(f"\n  {word}: {_READERS[value]}" for word, value in _ANSWERS.items())
         suggestion = "everyone" if is_public else "signed"
-        console.note(f'Who may read the uploads?{options}\n{_reason(is_public)} So "{suggestion}" should fit.')
+        console.note(f"Who may read the uploads?{options}\n{_reason(is_public)} Suggested answer: {suggestion}")
         return _ANSWERS[console.choose(_ANSWERS)]
-    console.note(f'Nobody was asked, so {_READERS[False]}. To change that, set "PUBLIC_UPLOADS" in {file}.')
+    fix = f'To change that, set "PUBLIC_UPLOADS" in {file}.'
+    console.note(f"This deploy is not interactive, so {_READERS[False]}. {fix}")
     return False
 
 
 def _reason(is_public: bool) -> str:
+    if apps.is_installed("wagtail.documents"):
+        return "Wagtail's private documents are among the uploads."
     return f"Your development server {'gives' if is_public else 'does not give'} them to everyone."

@@ -37,7 +37,7 @@ from litefs_django.checks.other_packages import (
     own_connection_warnings,
     package_warnings,
 )
-from litefs_django.checks.threads import thread_warnings
+from litefs_django.checks.threads import load_applications, thread_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import SiteSettings, check_texts
@@ -113,6 +113,7 @@ def _system_checks(has_one_node: bool, has_several_processes: bool) -> tuple[lis
 
 def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
     """Return the warnings of this app's system checks about the site, which Django skips while LiteFS is disabled."""
+    load_applications()
     warnings = [*dbbackup_warnings(), *thread_warnings(), *own_connection_warnings()]
     warnings += () if has_one_node else (*engine_warnings(), *package_warnings())
     if has_several_processes:

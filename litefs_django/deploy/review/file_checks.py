@@ -140,8 +140,8 @@ def _as_lost_database(project: Project, place: str, path: Path, written: Path) -
     message = f"{place}: each release would begin with an empty {project.name(path)}."
     if project.is_cluster:
         hint = (
-            "Keep this data in a database of DATABASES, or in a service that all machines reach. Only if each machine "
-            'may have other data, give the file a directory of its own, and list that in "DIRECTORIES".'
+            "Keep this data in a database of DATABASES, or in a service that all machines reach. If each machine "
+            'may have different data, give the file a directory of its own, and list that in "DIRECTORIES".'
         )
         return Finding("E112", message, hint)
     lines = []

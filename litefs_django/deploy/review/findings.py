@@ -34,7 +34,7 @@ class Finding:
 
 
 def causes_first(findings: Iterable[Finding], *, is_first_deploy: bool) -> list[Finding]:
-    """Sort the findings. Leave the effects out only if their cause stops the deploy: they may have another one."""
+    """Sort causes first. Omit E126 only if a cause stops the deploy, because a page can fail for other reasons."""
     ordered = sorted(findings, key=lambda each: (each.code not in _CAUSES, each.code == _EFFECT))
     if any(each.code in _CAUSES and each.stops(is_first_deploy=is_first_deploy) for each in ordered):
         return [each for each in ordered if each.code != _EFFECT]

@@ -63,12 +63,12 @@ def _scheduler_option(loaded: LoadedSettings) -> str:
 
 
 def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
-    running = " ".join([*project.deploy.workers, *project.deploy.schedule])
+    commands = [*project.deploy.workers, *project.deploy.schedule]
     names = set()
     schedule: dict[str, str] = {}
     for name, record in _records(loaded):
-        for word, code, when in _cron_jobs(record):
-            if re.search(rf"\b{re.escape(word)}\b", running):
+        for words, code, when in _cron_jobs(record):
+            if any(all(re.search(rf"\b{re.escape(word)}\b", each) for word in words) for each in commands):
                 continue
             # SCHEDULE has one time for each command.
             while _as_command(code) in schedule:
@@ -76,18 +76,18 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
             schedule[_as_command(code)] = when
             names.add(name)
     # The classes of django-cron have their times in their code.
-    if loaded.values.get("CRON_CLASSES") and loaded.has_app("django_cron") and "runcrons" not in running:
+    if loaded.values.get("CRON_CLASSES") and loaded.has_app("django_cron") and "runcrons" not in " ".join(commands):
         schedule["runcrons --silent"] = "minutely"
         names.add("CRON_CLASSES")
     if schedule:
         lines = ['LITEFS_DEPLOY.setdefault("SCHEDULE", {})']
         lines += [f'LITEFS_DEPLOY["SCHEDULE"][{json.dumps(job)}] = "{when}"' for job, when in schedule.items()]
         message = f"{listing(names)}: nothing on the machines runs these jobs."
-        yield Finding("W131", message, f"Unless a worker does, add to {project.file}:", lines)
+        yield Finding("W131", message, f"If no worker runs them, add to {project.file}:", lines)
 
 
-def _cron_jobs(record: list[Any] | dict[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Yield a job's name, its code and each of its times, if the record has a crontab's time and a dotted path."""
+def _cron_jobs(record: list[Any] | dict[str, Any]) -> Iterator[tuple[list[str], str, str]]:
+    """Yield a job's names, its code and each of its times, if the record has a crontab's time and a dotted path."""
     values = list(record.values() if isinstance(record, dict) else record)
     texts = [each for each in values if isinstance(each, str)]
     times = next(filter(None, map(as_calendar_events, texts)), None)
@@ -102,7 +102,7 @@ def _cron_jobs(record: list[Any] | dict[str, Any]) -> Iterator[tuple[str, str, s
     name = function["name"]
     code = f"from {function['module']} import {name}; {name}({', '.join(arguments)})"
     for when in times:
-        yield str(args[0]) if name == "call_command" and args else name, code, when
+        yield [str(args[0])] if name == "call_command" and args else [function["module"], name], code, when
 
 
 def _as_command(code: str) -> str:

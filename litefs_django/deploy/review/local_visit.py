@@ -82,10 +82,16 @@ def _as_refused(project: Project, pages: Mapping[str, str]) -> Iterator[Finding]
     if not pages or project.deploy.public_uploads is True:
         return
     message = f"Visitors get a 403 for {listing(pages)} in {listing(pages.values())}: the URL has no signature."
-    entries = {f"{name.partition('/')[0]}/" if "/" in name else name for name in pages}
+    entries = set(map(_public_entry, pages))
     listed = json.dumps([*(project.deploy.public_uploads or ()), *sorted(entries)], ensure_ascii=False)
-    hint = f"Link to file.url. Or, if everyone may read these uploads and those beside them, add to {project.file}:"
+    hint = f"Link to file.url. Or, if everyone may read all uploads in these directories, add to {project.file}:"
     yield Finding("E135", message, hint, [f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'])
+
+
+def _public_entry(name: str) -> str:
+    """Return the upload's directory without the dates at its end, or its name if it has no directory."""
+    directory, _, _ = name.rpartition("/")
+    return re.sub(r"(/\d+)+$", "", directory) + "/" if directory else name
 
 
 def _as_unshared(project: Project, found: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:

@@ -125,16 +125,17 @@ def test_a_migration_that_would_repeat_only_with_rows(checkout: Checkout) -> Non
 
 @pytest.mark.slow
 def test_the_lines_for_a_picture_and_a_written_stylesheet(checkout: Checkout) -> None:
-    checkout.add({SETTINGS: 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"', "media/logos/a.png": ""})
+    checkout.add({SETTINGS: 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'})
     add_page(
         checkout,
         "import os; from django.conf import settings",
         "os.makedirs(f'{settings.STATIC_ROOT}/CACHE/css', exist_ok=True)",
         "open(f'{settings.STATIC_ROOT}/CACHE/css/a.css', 'w').close()",
-        """html = '<link rel="stylesheet" href="/static/CACHE/css/a.css"><img src="/media/logos/a.png">'""",
+        """html = '<link rel="stylesheet" href="/static/CACHE/css/a.css"><img src="/media/a/b/2027/c.png">'""",
     )
     arguments = ("site.test", "root@127.0.0.1", "root@127.0.0.2", "root@127.0.0.3", "--balancer")
     result = checkout.deploy(*arguments)
     assert result.errors == {"E135", "E136"}
+    assert '["PUBLIC_UPLOADS"] = ["a/b/"]' in result.refusal
     checkout.follow(result)
     assert checkout.deploy().errors == set()

@@ -349,15 +349,26 @@ def test_fixes_on_a_deployed_site(rule: Rule, arguments: str, monkeypatch: pytes
 @pytest.mark.exhaustive
 def test_other_packages(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--dry-run").warnings.isdisjoint({"W015", "W016", "W034"})
-    start = "threading.Thread(target=time.sleep, args=[{}], daemon=True).start()"
-    checkout.add({"shop/wsgi.py": f"import threading, time\n{start.format(0.1)}"})
+    start = "def start():\n    BackgroundScheduler().start()"
+    checkout.add({"shop/management/commands/jobs.py": start, "shop/old.py": "# BackgroundScheduler()"})
     assert "W016" not in checkout.manage("litefs_check", "--site").stdout
-    checkout.add({"shop/wsgi.py": start.format(3600)})
-    checkout.add({"dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'})
+    checkout.add(
+        {"shop/jobs.py": start, "dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'}
+    )
     engine = 'database = settings.DATABASES["default"]\nengine = create_engine("sqlite:///" + database["NAME"])'
     checkout.add({"shop/management/commands/report.py": engine})
     assert checkout.deploy(*FIRST, "--dry-run").warnings >= {"W015", "W016", "W034"}
     found = checkout.manage("litefs_check", "--site").stdout
     assert "(litefs_django.W015) django-dbbackup" in found
-    assert "each process of each node: time.sleep." in found
+    assert "shop/jobs.py: a scheduler" in found
     assert "report.py: this code seems to open a database" in found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["wsgi", "asgi"])
+def test_a_thread_that_the_server_starts(checkout: Checkout, module: str) -> None:
+    """It is no daemon, and must not keep a command from ending."""
+    checkout.add({"shop/settings.py": 'ASGI_APPLICATION = "shop.asgi.application"'})
+    checkout.add({f"shop/{module}.py": "import signal, threading\nthreading.Thread(target=signal.pause).start()"})
+    assert "each process of each node: _signal.pause." in checkout.deploy(*FIRST, "--dry-run").stdout
+    assert "W016" not in checkout.manage("litefs_check", "--site").stdout

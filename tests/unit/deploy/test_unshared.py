@@ -9,8 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health
-from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, adding_line, find_unshared
 from tests.support.machine import wait_until
 from tests.unit.deploy.disk import Disk, read, write
 
@@ -33,7 +34,7 @@ def after_installing(directory: Path) -> int:
         ("data/seed.json", "data", '"SHARED_DIRECTORIES", []).extend(["data"])'),
         ("logs/site.log", "logs", '"DIRECTORIES", []).extend(["logs"])'),
         ("queue/jobs.sqlite3", "queue", "SQLite files cannot be shared."),
-        ("shop/report.pdf", "shop", "let the site write into one of its own."),
+        ("shop/report.pdf", "shop", "to a separate directory"),
     ],
 )
 def test_the_fix_fits_the_file(tmp_path: Path, name: str, directory: str, fix: str) -> None:
@@ -62,7 +63,30 @@ def test_sharing_keeps_the_static_files_of_the_running_release(tmp_path: Path) -
     write(disk.install("old").with_name("static"), {"CACHE/old.css": "old"})
     disk.switch("old")
     build = 'mkdir -p "${0%/*}/static/CACHE"; printf new > "${0%/*}/static/CACHE/new.css"'
-    site = disk.install("new", build=build, shared={"STATIC_ROOT/CACHE": "STATIC_ROOT/CACHE"})
+    shared = {"STATIC_ROOT/CACHE": "STATIC_ROOT/CACHE"}
+    site = disk.install("new", build=build, shared=shared)
     link = site.with_name("static") / "CACHE"
     assert link.resolve().is_relative_to(disk.state)
     assert read(link) == {"old.css": "old", "new.css": "new"}
+    with pytest.raises(DeployError, match=r"BUILD has created STATIC_ROOT/CACHE/new\.css"):
+        disk.install("next", build=build.replace("printf new", "printf next"), shared=shared)
+    assert read(link) == {"old.css": "old", "new.css": "new"}
+
+
+def test_the_fix_fits_all_files_of_the_directory(tmp_path: Path) -> None:
+    project = write(tmp_path / "site", INSTALLED)
+    since = after_installing(project)
+    names = ["cache/0a/a.val", "cache/cache.db", "var/a.log", "var/bills/a.pdf", "logs/a.log.2027-01-04_03"]
+    write(project, dict.fromkeys(names, ""))
+    fixes = {each.directory: each.fix("")[1] for each in find_unshared(project, project, since)}
+    lines = {"var": [adding_line("SHARED_DIRECTORIES", ["var"])], "logs": [adding_line("DIRECTORIES", ["logs"])]}
+    assert fixes == {"cache": [], **lines}
+
+
+def test_no_line_that_the_settings_would_refuse(tmp_path: Path) -> None:
+    static = write(tmp_path / "static", {"admin/a.css": ""})
+    since = after_installing(static)
+    write(static, {".webassets-cache/a": "", "my charts/a.png": ""})
+    assert [(each.directory, each.fix("")[1]) for each in find_unshared(None, static, since)] == [
+        ("STATIC_ROOT/my charts", [])
+    ]

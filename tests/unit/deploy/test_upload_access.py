@@ -38,6 +38,12 @@ def test_the_suggestion(settings: Any, url: str, is_public: bool) -> None:
     assert upload_access.suggests_everyone() is is_public
 
 
+def test_wagtails_documents_are_not_suggested_for_everyone(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.MEDIA_URL = "/open/"
+    monkeypatch.setattr("django.apps.apps.is_installed", lambda name: name == "wagtail.documents")
+    assert not upload_access.suggests_everyone()
+
+
 def test_only_a_typed_word_publishes_the_uploads(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.MEDIA_URL = "/open/"
     assert ask(monkeypatch, Terminal("\ny\nEveryone\n"))
@@ -55,5 +61,5 @@ def test_a_dry_run_assumes_the_suggestion_and_a_script_does_not(checkout: Checko
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
     assert "The dry run assumes that everyone" in result.stdout
     assert '"PUBLIC_UPLOADS": True' in result.file("litefs_settings.py")
-    assert "Nobody was asked" in checkout.deploy(*FIRST).stdout
+    assert "This deploy is not interactive" in checkout.deploy(*FIRST).stdout
     assert '"PUBLIC_UPLOADS": []' in (checkout.path / "litefs_settings.py").read_text()

@@ -80,6 +80,7 @@ def test_page_behind_a_login(status: int) -> None:
     ("response", "warning"),
     [
         (page('<link rel="shortcut icon" href="a.ico">'), "a.ico has the status 404"),
+        (page('<img src="/media/a.png">'), "PUBLIC_UPLOADS"),
         (Response(302, "/elsewhere"), "other.test, which was not checked"),
         (Response(404), "no stylesheet or script was checked"),
     ],
@@ -90,8 +91,12 @@ def test_warnings(response: Response, warning: str) -> None:
     assert warning in found.warnings[0]
 
 
-def test_a_refused_picture_is_a_flaw() -> None:
-    assert "PUBLIC_UPLOADS" in visit({"/": page('<img src="/media/a.png">')}).flaws["refused image"]
+@pytest.mark.parametrize("is_upload", [True, False])
+def test_a_refused_upload_fails_the_trial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_upload: bool) -> None:
+    monkeypatch.setattr("litefs_django.deploy.on_machine.trial.is_upload", lambda path: is_upload)
+    pages = {"https://site.test/": page('<img src="/media/a.png">')}
+    flaws = find_flaws(lambda url, headers: pages.get(url, Response(403)), tmp_path, ["site.test"], "/")
+    assert list(flaws) == (["refused image"] if is_upload else [])
 
 
 def test_missing_page() -> None:

@@ -43,10 +43,15 @@ def link_shared(places: Places, release: InstalledRelease) -> None:
         for below in below_static([name]):
             kept = places.kept / directory
             # The site's cache may remember that the running release has written these files.
-            for installed in (places.current, release):
-                for relative, path in files_in(installed.path / "static" / below):
-                    place(path, kept.resolve() / relative)
+            for relative, path in files_in(places.current.path / "static" / below):
+                place(path, kept.resolve() / relative)
             own = release.path / "static" / below
+            for relative, path in files_in(own):
+                if not place(path, kept.resolve() / relative):
+                    raise SystemExit(
+                        f"BUILD has created {name}/{relative}, but a deploy replaces no file in a shared directory. "
+                        f'Remove {name!r} from LITEFS_DEPLOY["SHARED_DIRECTORIES"], or let BUILD write elsewhere.'
+                    )
             if is_plain(own):
                 shutil.rmtree(own, ignore_errors=True)
                 own.parent.mkdir(parents=True, exist_ok=True)

@@ -11,19 +11,22 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-
-from litefs_django.deploy.on_machine.site_files.moving import walk
+from stat import S_ISREG
 
 STATIC = "STATIC_ROOT"  # begins an entry of SHARED_DIRECTORIES that is below that directory
 
+_STATIC_ENTRY = re.compile(rf"{STATIC}(/\w[\w.~-]*)+", re.ASCII)  # what common/configuration.py accepts
 _CODE_SUFFIXES = (".py", ".html", ".css", ".js")
 _DATABASE = re.compile(r"\.(sqlite3?|db)(-\w+)?$")
-_OF_ONE_NODE = re.compile(r"\.(log(\.[\d-]+)?|pid|lock|djcache)$")
+_OF_ONE_NODE = re.compile(r"\.(log(\.[\d_-]+)?(\.gz)?|pid|lock|djcache)$")
 
 
 @dataclass(frozen=True)
 class Unshared:
-    """The new files in one directory, which is named as in LITEFS_DEPLOY. `digest` is that of their names."""
+    """The new files in one directory, which is named as in LITEFS_DEPLOY.
+
+    `example` is the file that decides the fix. `digest` is that of all names.
+    """
 
     directory: str
     example: str
@@ -46,7 +49,10 @@ class Unshared:
         if self.is_static:
             hint = "If they are built from your assets, let BUILD do that (with django-compressor: COMPRESS_OFFLINE). "
         if not self.is_own:
-            return f"{hint}A deploy replaces this directory, so let the site write into one of its own.", []
+            return (
+                f"{hint}Make the site write these files to a separate directory with a plain name.",
+                [],
+            )
         if _OF_ONE_NODE.search(self.example) and not self.is_static:
             return f"To let each node keep its own, add to {file}:", [adding_line("DIRECTORIES", [self.directory])]
         return f"{hint}To share the files, add to {file}:", [adding_line("SHARED_DIRECTORIES", [self.directory])]
@@ -74,6 +80,8 @@ def find_unshared(
     would add to `root`.
     """
     written, installed = _split_by_age(root, since, skipped)
+    if project is None:  # no page links to a hidden file
+        written = [name for name in written if "/." not in f"/{name}"]
     if not written:
         return []
     directories = own_directories([*installed, *collected], written, is_all_code=project is None)
@@ -81,8 +89,9 @@ def find_unshared(
     for directory, names in _group(written, directories).items():
         name = str(STATIC / directory) if project is None else os.path.relpath(root / directory, project)
         digest = hashlib.sha256(ascii(names).encode()).hexdigest()
-        is_own = directory in directories and name.isprintable()
-        found.append(Unshared(name, os.path.relpath(names[0], directory), digest, is_own))
+        is_valid = bool(_STATIC_ENTRY.fullmatch(name)) if project is None else name.isprintable()
+        example = min(names, key=lambda each: (not _DATABASE.search(each), bool(_OF_ONE_NODE.search(each))))
+        found.append(Unshared(name, os.path.relpath(example, directory), digest, is_valid and directory in directories))
     return found
 
 
@@ -90,14 +99,14 @@ def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[li
     """Return the names of the newer files, and those of the others. Programs cannot set a ctime."""
     written: list[str] = []
     installed: list[str] = []
-    with suppress(OSError):  # the site may be removing a directory; the next search finds the rest
-        for path in walk(root, skipped):
-            if path.parent.name != "__pycache__":
-                with suppress(FileNotFoundError):
-                    is_written = not path.is_symlink() and path.stat().st_ctime_ns > since
-                    (written if is_written else installed).append(str(path.relative_to(root)))
-        return sorted(written), installed
-    return [], []
+    for parent, directories, files in os.walk(root):
+        directories[:] = [name for name in directories if name != "__pycache__" and Path(parent, name) not in skipped]
+        for path in (Path(parent, name) for name in files):
+            with suppress(OSError):  # the site may have removed it
+                status = path.lstat()
+                is_written = S_ISREG(status.st_mode) and status.st_ctime_ns > since
+                (written if is_written else installed).append(str(path.relative_to(root)))
+    return sorted(written), installed
 
 
 def _group(names: Iterable[str], directories: Collection[Path]) -> Mapping[Path, list[str]]:
