@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from django.conf import settings
 from django.core import mail
 from django.core.cache import cache
 from django.db import OperationalError, connection, transaction
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
+from django.test import Client
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
@@ -76,6 +78,9 @@ ACTIONS: dict[str, Callable[[str], object]] = {
     "with-delete": lambda name: outcome(lambda: execute("WITH a AS (SELECT 0) DELETE FROM cluster_tag WHERE id IN a")),
     "temporary": lambda name: outcome(lambda: execute("CREATE TEMP TABLE IF NOT EXISTS scratch (a)")),
     "function": create,
+    "inner": lambda name: (
+        Client(SERVER_NAME=settings.ALLOWED_HOSTS[-1].replace("*", "any")).post(f"/inner/?name={name}").content.decode()
+    ),
     "cache-and-mail": cache_and_mail,
     "thread": lambda name: in_thread(lambda: Tag.objects.create(name=name)),
     "function-in-thread": lambda name: in_thread(lambda: create(name)),
@@ -108,6 +113,7 @@ VIEWS = {
 }
 # A route for each case, because a replica remembers the routes that have written.
 urlpatterns = [path(f"{kind}/{each}/", VIEWS[kind], {"action": each}) for kind in VIEWS for each in ACTIONS]
+urlpatterns.append(path("inner/", lambda request: HttpResponse(ACTIONS["create"](request.GET["name"]))))
 WRITES = ["/listed/*"]
 
 TWICE = ["replica", "primary"]
@@ -117,6 +123,7 @@ EXPECTED = {
     "POST /plain/read/": (["primary"], "ok", 0),
     "POST /plain/create/": (["primary"], "ok", 1),
     "GET /plain/create/": (TWICE, "ok", 1),
+    "GET /plain/inner/": (TWICE, "ok", 1),
     "GET /plain/atomic/": (TWICE, "ok", 1),
     "GET /plain/update-nothing/": (TWICE, "ok", 0),
     "GET /plain/with-select/": (["replica"], "ok", 0),
