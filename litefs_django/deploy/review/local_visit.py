@@ -85,7 +85,7 @@ def _as_refused(project: Project, pages: Mapping[str, str]) -> Iterator[Finding]
     entries = set(map(_public_entry, pages))
     listed = json.dumps([*(project.deploy.public_uploads or ()), *sorted(entries)], ensure_ascii=False)
     hint = f"Link to file.url. Or, if everyone may read all uploads in these directories, add to {project.file}:"
-    yield Finding("E135", message, hint, [f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'])
+    yield Finding("W135", message, hint, [f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'])
 
 
 def _public_entry(name: str) -> str:

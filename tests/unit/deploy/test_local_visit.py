@@ -135,7 +135,10 @@ def test_the_lines_for_a_picture_and_a_written_stylesheet(checkout: Checkout) ->
     )
     arguments = ("site.test", "root@127.0.0.1", "root@127.0.0.2", "root@127.0.0.3", "--balancer")
     result = checkout.deploy(*arguments)
-    assert result.errors == {"E135", "E136"}
-    assert '["PUBLIC_UPLOADS"] = ["a/b/"]' in result.refusal
+    assert result.errors == {"E136"}
     checkout.follow(result)
-    assert checkout.deploy().errors == set()
+    result = checkout.deploy()
+    line = 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["a/b/"]'
+    assert (result.errors, "W135" in result.warnings, line in result.stdout) == (set(), True, True)
+    checkout.add({"litefs_settings.py": line})
+    assert "W135" not in checkout.deploy().warnings
