@@ -62,7 +62,7 @@ def ask(console: Console, file: str) -> bool:
         console.note(f"Who may read the uploads?{options}\n{_reason(is_public)} Suggested answer: {suggestion}")
         return _ANSWERS[console.choose(_ANSWERS)]
     fix = f'To change that, set "PUBLIC_UPLOADS" in {file}.'
-    console.note(f"This deploy is not interactive, so {_READERS[False]}. {fix}")
+    console.note(f"The deploy is not interactive, so {_READERS[False]}. {fix}")
     return False
 
 

@@ -61,5 +61,5 @@ def test_a_dry_run_assumes_the_suggestion_and_a_script_does_not(checkout: Checko
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
     assert "The dry run assumes that everyone" in result.stdout
     assert '"PUBLIC_UPLOADS": True' in result.file("litefs_settings.py")
-    assert "This deploy is not interactive" in checkout.deploy(*FIRST).stdout
+    assert "The deploy is not interactive" in checkout.deploy(*FIRST).stdout
     assert '"PUBLIC_UPLOADS": []' in (checkout.path / "litefs_settings.py").read_text()
