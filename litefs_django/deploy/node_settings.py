@@ -46,7 +46,7 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
     settings |= HTTPS | {
         "SECRET_KEY": os.environ["SECRET_KEY"],
         "ALLOWED_HOSTS": deploy["DOMAINS"],
-        "STATIC_ROOT": os.environ["LITEFS_STATIC_ROOT"],
+        "STATIC_ROOT": like(settings.get("STATIC_ROOT"), os.environ["LITEFS_STATIC_ROOT"]),
         layout.SETTINGS_VERSION: 2,
     }
     litefs = settings["LITEFS"]
@@ -96,6 +96,11 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploa
     share_directories(settings, media_root=shares_media)
     if not shares_media:
         _store_uploads(settings, shares_media=False)
+
+
+def like(original: object, path: str) -> str | Path:
+    """Return the path with the type of the setting that it replaces, because the site's code may rely on that."""
+    return Path(path) if isinstance(original, Path) else path
 
 
 def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> None:

@@ -137,13 +137,12 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
 
 def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
     urls = """
-        from pathlib import Path
         from django.conf import settings
         from django.http import HttpResponse
 
         def build(request):
-            Path(settings.STATIC_ROOT, "CACHE/css").mkdir(parents=True, exist_ok=True)
-            Path(settings.STATIC_ROOT, "CACHE/css/a.css").write_text("built")
+            (settings.STATIC_ROOT / "CACHE/css").mkdir(parents=True, exist_ok=True)
+            (settings.STATIC_ROOT / "CACHE/css/a.css").write_text("built")
             return HttpResponse()
 
         urlpatterns += [path("build", build)]

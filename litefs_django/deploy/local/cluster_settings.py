@@ -57,7 +57,8 @@ SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None
 
 # In place of Caddy and collectstatic.
 SITE_STATIC_ROOT = _site.get("STATIC_ROOT")
-STATIC_ROOT = COMPRESS_ROOT = str(_disk.directory / "static")
+COMPRESS_ROOT = str(_disk.directory / "static")
+STATIC_ROOT = node_settings.like(SITE_STATIC_ROOT, COMPRESS_ROOT)
 STORAGES = {**_site["STORAGES"], "staticfiles": global_settings.STORAGES["staticfiles"]}
 if _local["place_of_uploads"] == "disk":
     MEDIA_ROOT = _disk.own(_local["uploads"] or "") or _site.get("MEDIA_ROOT", "")

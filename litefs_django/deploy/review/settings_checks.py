@@ -234,7 +234,7 @@ class SettingsChecks:
         handlers = (self._shipped.values.get("LOGGING") or {}).get("handlers", {})
         for name, handler in handlers.items():
             path = Path(handler.get("filename") or "")
-            if path.is_absolute() and not any(map(path.is_relative_to, (str(self._copy.parent), *_WRITABLE))):
+            if path.is_absolute() and not any(path.is_relative_to(it) for it in (str(self._copy.parent), *_WRITABLE)):
                 place = f'LOGGING["handlers"][{json.dumps(name)}]'
                 kept = {key: handler[key] for key in ("level", "formatter", "filters") if key in handler}
                 line = f"{place} = {json.dumps({'class': 'logging.StreamHandler', **kept})}"

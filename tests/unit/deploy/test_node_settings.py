@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,6 +36,11 @@ def configured(monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_temporary_uploads_stay_out_of_shared_directories(configured: Any, given: str, used: str | None) -> None:
     settings = configured("directory", MEDIA_ROOT="/site/media", FILE_UPLOAD_TEMP_DIR=given)
     assert settings["FILE_UPLOAD_TEMP_DIR"] == used
+
+
+@pytest.mark.parametrize("kind", [str, Path])
+def test_static_root_keeps_its_type(configured: Any, kind: type) -> None:
+    assert configured(STATIC_ROOT=kind("/site/static"))["STATIC_ROOT"] == kind("LITEFS_STATIC_ROOT")
 
 
 def test_a_renamed_database_keeps_its_name_on_the_machines(configured: Any) -> None:
