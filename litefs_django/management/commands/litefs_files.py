@@ -2,11 +2,12 @@ from __future__ import annotations
 
 import os
 import shutil
+import sqlite3
 import sys
 import tarfile
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -82,7 +83,7 @@ class Command(BaseCommand):
         if os.path.lexists(directory):
             raise CommandError(f"{directory} already exists. Name a new directory.")
         with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
-            names = copying.directory_names()
+            names = copying.directory_names() if _has_directories(file) else []
             if not names:
                 raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
             for name in names:
@@ -90,6 +91,11 @@ class Command(BaseCommand):
                 count = copying.write_out(Store(name), target)
                 if verbosity > 0:
                     self.stdout.write(f"Wrote {count} files into {target}.")
+
+
+def _has_directories(file: Path) -> bool:
+    with closing(sqlite3.connect(file)) as connection:
+        return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'litefs_entries'").fetchone())
 
 
 @contextmanager

@@ -213,3 +213,10 @@ def test_without_the_app_for_files(settings: Any) -> None:
         run("--skip-checks", "unused")
     with pytest.raises(CommandError, match="missing is not a file"):
         run("--skip-checks", "export", "files", "--from=missing")
+
+
+@pytest.mark.parametrize(("content", "error"), [(b"", "Name a copy of"), (b"text", "not a database")])
+def test_export_from_another_file(tmp_path: Path, content: bytes, error: str) -> None:
+    (tmp_path / "db.sqlite3").write_bytes(content)
+    with pytest.raises(CommandError, match=error):
+        run("--skip-checks", "export", str(tmp_path / "files"), f"--from={tmp_path}/db.sqlite3")
