@@ -32,7 +32,7 @@ _CACHE = re.compile(
     | ^[ \t]*from\ django\.(core|middleware)\ import\ (\([^)]*|[^\#\n]*)\bcache\b
     | ^[^\#\n]*(\bcache_page\b|\blearn_cache_key\b|RateThrottle\b)
     | ^[ \t]*from\ (django_)?ratelimit\b
-    | \{%-?\s*\w*cache\s
+    | \{%-?\s*(?!end|never|no)\w*cache\s
     """,
     re.MULTILINE | re.VERBOSE,
 )

@@ -184,6 +184,7 @@ WITH_FILES = {
     """,
     "media/a.txt": "upload",
     "../beside.txt": "",
+    "celery.py": "",
 }
 
 

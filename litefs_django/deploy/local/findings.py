@@ -100,7 +100,11 @@ def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
     directories = {place: path for place, path in written.items() if place not in databases}
     fixes: Sequence[tuple[Mapping[str, Path], str, Sequence[str]]] = (
         (directories, _sharing_hint(site.directory), [_sharing_line(map(project.name, directories.values()))]),
-        (databases, "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey for Huey's queue.", []),
+        (
+            databases,
+            "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey with huey>=3.5.5 for Huey's queue.",
+            [],
+        ),
     )
     for paths, hint, lines in fixes:
         if paths:

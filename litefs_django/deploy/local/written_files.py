@@ -15,7 +15,7 @@ from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_u
 from litefs_django.deploy.review.findings import Finding
 
 _MIN_PAUSE = 1.0  # seconds between two searches
-_PAUSE_FACTOR = 20  # of a search's own time, for large projects
+_PAUSE_FACTOR = 20  # of a search's processor time, for large projects
 
 
 class WrittenFiles:
@@ -30,10 +30,10 @@ class WrittenFiles:
 
     def report(self) -> str:
         """Return a paragraph with the directories that are new since the last call, or ""."""
-        began = time.monotonic()
+        began = time.thread_time()
         new = {each.directory: each for each in self._find() if each.directory not in self._reported}
         self._reported.update(new)
-        self.due = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * (time.monotonic() - began))
+        self.due = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * (time.thread_time() - began))
         file = findings.place_for_options(self._site.directory)
         found = (Finding("E136", each.message, *each.fix(file)) for each in new.values())
         return findings.summarize(found, self._site, "Warning: the nodes have different files:")

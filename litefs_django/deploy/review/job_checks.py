@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
+from importlib.util import find_spec
 from typing import Any
 
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -21,7 +22,9 @@ def check_workers(project: Project, loaded: LoadedSettings, of_apps: Iterable[st
     running = " ".join(project.deploy.workers)
     workers = list(of_apps)
     periodic = {name for name, record in _records(loaded) if isinstance(record, dict) and _is_beat_entry(record)}
-    if periodic or loaded.values.get("CELERY_BROKER_URL"):
+    if find_spec("celery") is None:  # a project's template may have settings for it
+        periodic.clear()
+    elif periodic or loaded.values.get("CELERY_BROKER_URL"):
         workers.append(f"{_celery(project)} worker")
     if workers and not running:
         message = "The site has a task queue, but no worker."

@@ -62,6 +62,7 @@ def site(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) ->
         ("tasks.py", f"\ufeff{IMPORT}", "tasks.py"),
         ("tasks.py", "from django.core import (\n    cache,\n    signing,\n)", "tasks.py"),
         ("shop/templates/tests/test_result.html", "{% cache 60 score %}", "shop/templates/tests/test_result.html"),
+        ("../pages/base.html", "{% nevercache %}{% endnevercache %}", ""),
         ("../pages/base.html", "{% load cache %}{% cache 60 menu %}", "pages/base.html"),
         ("../site-packages/wiki/models/article.py", IMPORT, "wiki/models/article.py"),
         ("../site-packages/rest_framework/throttling.py", IMPORT, ""),

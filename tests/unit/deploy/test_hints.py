@@ -129,6 +129,7 @@ CASES = {
                     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
             """,
             "shop/production.py": 'from .settings import *\nREGION = "west"',
+            "celery/__init__.py": "",
             "shop/views.py": "from django.core.mail import send_mail",
             MACHINES: 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True\nDEBUG = True',
             **WAGTAIL,

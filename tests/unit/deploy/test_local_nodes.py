@@ -99,12 +99,13 @@ def test_the_hints_can_be_pasted_in_their_order(tmp_path: Path, own: dict[str, A
     assert pasted["LITEFS_DEPLOY"] == expected
 
 
-def test_the_hints_for_files_and_tasks_end_their_problems(tmp_path: Path) -> None:
+def test_the_hints_for_files_and_tasks_end_their_problems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def summary() -> str:
         site = LocalSite(tmp_path, tmp_path)
         return findings.summarize(findings.of_settings(site), site)
 
     subprocess.run(["git", "init", "--quiet", "--template=", tmp_path], check=True)
+    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
     with override_settings(EXPORTS=tmp_path / "exports", CELERY_BROKER_URL="redis://queue.test/"):
         text = summary()
         assert all(part in text for part in ("E112", "W107"))

@@ -94,6 +94,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     checkout.add({"shop/models.py": scan, ".gitignore": "closed.py\nbuilt.css\nnotes.txt", "notes.txt": ""})
     checkout.add({"shop/static/built.css": "", "assets/site.css": "", ".env.production": "EMAIL_PASSWORD=a"})
     checkout.add({"shop/urls.py": "from django.contrib.auth import urls\nurlpatterns += urls.urlpatterns"})
+    checkout.add({"celery/__init__.py": ""})
     result = checkout.deploy(*FIRST, "--base-settings=shop.online", VERBOSE, REGION="west")
     assert result.errors == {"E101", "E111", "E112", "E113", "E114", "E117", "E119"}
     assert {"W112", "W120"} <= result.warnings

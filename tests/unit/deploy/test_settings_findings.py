@@ -94,11 +94,16 @@ def test_a_job_that_the_schedule_has(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("workers", "codes"), [([], ["W107", "W131"]), (["work"], ["W131"]), (["celery worker --beat"], [])]
 )
-def test_the_lines_for_celery(tmp_path: Path, workers: list[str], codes: list[str]) -> None:
+def test_the_lines_for_celery(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: list[str], codes: list[str]
+) -> None:
     (tmp_path / "config").mkdir()
     (tmp_path / "config/celery_app.py").write_text("app = Celery('shop')")
     site = Site(tmp_path, CELERY={"beat_schedule": {"report": {"task": "shop.tasks.report", "schedule": object()}}})
     site.values["LITEFS_DEPLOY"]["WORKERS"] = list(workers)
+    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: None)
+    assert list(site.checks.check_workers()) == []
+    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
     assert site.follow(site.checks.check_workers()) == codes
     added = {" ".join(each.split()[:3]) for each in site.project.deploy.workers if each not in workers}
     assert added == {f"celery --app=config.celery_app {word}" for word in ("worker", "beat") if codes}
