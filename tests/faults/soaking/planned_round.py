@@ -33,7 +33,16 @@ from tests.faults.soaking.ledgers import TENANTS, Ledgers
 from tests.faults.soaking.machines import change_boot_id, cut_power, start_slow_copy
 from tests.faults.soaking.migrations import add_migration
 from tests.faults.soaking.page_cache import wait_for_change
-from tests.faults.soaking.plans import BLACKOUT, PAGE_CACHE, POWER_CUT, SLOW_COPY, SWITCHOVER, Moment, Plan
+from tests.faults.soaking.plans import (
+    BLACKOUT,
+    KILLED_DIRECTORIES,
+    PAGE_CACHE,
+    POWER_CUT,
+    SLOW_COPY,
+    SWITCHOVER,
+    Moment,
+    Plan,
+)
 from tests.faults.soaking.promises import (
     ON_ALL_NODES,
     Span,
@@ -197,6 +206,8 @@ class PlannedRound(Round):
         for database in sorted(set(TENANTS) - self.ledgers.open):
             call = Attempt(self.ledgers, self.primary, database, self.chance, None).recreate()
             assert not call.error, call
+        if KILLED_DIRECTORIES in self.plan.conditions:
+            self._kill_directories()
         if self.plan.switches_before:
             self._switch_over()
         copying = start_slow_copy(self, self.ledgers) if SLOW_COPY in self.plan.conditions else None
@@ -218,6 +229,24 @@ class PlannedRound(Round):
         finally:
             self._released.set()
         time.sleep(self.plan.length)
+
+    def _kill_directories(self) -> None:
+        """Kill the process of each node's shared directory during an upload through that node."""
+        began = now()
+        owner = FileOwner(f"{self.name}-killed")
+        self.file_owners.append(owner)
+        for node in self.cluster.nodes:
+            owner.visit([node], self.chance)
+            (process,) = node.processes("directories")
+            duration = owner.uses[-1].began - owner.uses[-2].began
+            visit = self._pool.submit(owner.visit, [node], self.chance)
+            time.sleep(self.chance.uniform(0, duration))
+            process.kill()
+            visit.result()
+            node.wait_for(lambda: not process.is_running(), "the process has ended")  # noqa: B023
+            node.wait_ready()
+        self.cluster.wait_settled()
+        self._busy.append((began, now()))
 
     def _use_ledgers(self, client: Server | Worker) -> None:
         chance = random.Random(f"{self.name} {client.name}")

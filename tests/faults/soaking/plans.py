@@ -21,7 +21,8 @@ SWITCHOVER = "role: switchover"
 SLOW_COPY = "slow-copy"
 PAGE_CACHE = "page-cache"
 READERS = "readers"
-OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE, READERS)
+KILLED_DIRECTORIES = "killed-directories"
+OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE, READERS, KILLED_DIRECTORIES)
 
 _PAIRS = 8  # of simultaneous faults, per pass through all kinds
 _LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
@@ -61,7 +62,7 @@ class Plan:
     length: float
     moment: Moment
     activities: Mapping[str, str]  # by database
-    conditions: Sequence[str]  # SLOW_COPY and PAGE_CACHE
+    conditions: Sequence[str]  # SLOW_COPY, PAGE_CACHE and KILLED_DIRECTORIES
     switches_before: bool
     switches_after: bool
     has_open_transactions: bool
@@ -111,6 +112,8 @@ def draw_plans(seed: int, *, asgi: bool, without: Collection[str] = ()) -> Itera
             # They block the registers and the activities.
             has_open_transactions=chance.random() < (0.7 if is_plain else 0.1),
         )
+        if random.Random(f"directories {seed} {number}").random() < 0.5 and KILLED_DIRECTORIES not in without:
+            plan = replace(plan, conditions=[*plan.conditions, KILLED_DIRECTORIES])
         yield _add_visitors(plan, has_readers=READERS not in without)
 
 
