@@ -30,8 +30,10 @@ STARTERS = {
     "_litefs/synchronous/receipts.py": "test_an_error_in_the_thread_reaches_the_event_loop",
     "_litefs/system/async_tasks.py": "test_only_a_vital_task_ends_the_process",
     "_litefs/system/threads.py": "test_a_loop_continues_and_is_reported_while_it_fails",
+    "checks/threads.py": "test_a_thread_that_the_server_starts",  # for one import
     "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",
     "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
+    "db/dying_threads.py": "test_a_dead_thread_is_a_problem_until_its_process_ends",  # for one error
     "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
     "directories/process.py": "test_a_thread_of_the_directories_ends_its_process",
     "forwarding/slow_responses.py": "test_slow_view",  # for one health check
