@@ -74,3 +74,29 @@ def test_names_are_imported_lazily() -> None:
 
 def test_documented_logger() -> None:
     assert logger.name == "litefs_django.forwarding"
+
+
+_ONLY_THE_APP = """\
+from django.conf import settings
+from django.core import checks, wsgi
+from django.db import connection
+urlpatterns = []
+settings.configure(
+    SECRET_KEY="key",
+    ROOT_URLCONF=__name__,
+    INSTALLED_APPS=["litefs_django"],
+    MIDDLEWARE=["litefs_django.middleware.LiteFSMiddleware"],
+    DATABASES={"default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}},
+    LITEFS={"NODE": "a", "NODES": {"a": {"ADDRESS": "127.0.0.1"}}, "PRIMARY": "a"},
+)
+wsgi.get_wsgi_application()
+checks.run_checks()
+assert connection.vendor == "sqlite"
+seen = set(sys.modules)"""
+
+
+def test_the_app_imports_no_optional_part() -> None:
+    parts = ("deploy", "_litefs.backup", "directories", "server", "files", "_litefs.alerts", "testing", "huey", "cache")
+    modules = modules_after(_ONLY_THE_APP)
+    assert {"litefs_django.forwarding.flow", "litefs_django.db.backends.sqlite3.base"} <= modules
+    assert modules.isdisjoint(f"litefs_django.{part}" for part in parts)

@@ -89,7 +89,7 @@ def named_commits(page: Path) -> set[str]:
 
 def test_only_one_page_names_commits() -> None:
     pages = [page for page in (*ROOT.glob("*.md"), *PAGES) if named_commits(page)]
-    assert pages == [DOCS / "howto/development_versions.md"]
+    assert pages == [ROOT / "DEVELOPMENT_VERSIONS.md"]
 
 
 def test_commits_are_found(tmp_path: Path) -> None:
