@@ -20,6 +20,7 @@ from django.utils._os import safe_join
 from django.utils.module_loading import import_string
 
 from litefs_django.management.base import command_errors
+from litefs_django.management.windows import refuse_windows
 
 
 class Command(BaseCommand):
@@ -58,6 +59,7 @@ class Command(BaseCommand):
 
     def handle(self, *, action: str, verbosity: int, **options: Any) -> None:
         if options.get("file"):
+            refuse_windows()
             self._unpack(options["file"], Path(options["directory"]), verbosity)
             return
         if not apps.is_installed("litefs_django.files"):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 READ_UPLOAD = "from django.core.files.storage import default_storage; default_storage.size('a.txt')"
 SETTINGS = "shop/settings.py"
@@ -137,8 +137,8 @@ def test_the_lines_for_a_picture_and_a_written_stylesheet(checkout: Checkout) ->
     result = checkout.deploy(*arguments)
     assert result.errors == {"E136"}
     checkout.follow(result)
-    result = checkout.deploy()
+    result = checkout.deploy("--dry-run", VERBOSE)
     line = 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["a/b/"]'
     assert (result.errors, "W135" in result.warnings, line in result.stdout) == (set(), True, True)
     checkout.add({"litefs_settings.py": line})
-    assert "W135" not in checkout.deploy().warnings
+    assert "W135" not in checkout.deploy("--dry-run", VERBOSE).warnings

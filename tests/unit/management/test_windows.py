@@ -33,7 +33,7 @@ settings.configure(
 RUN_ALL = """
 django.setup()
 call_command("litefs_check", "--site")
-arguments = {"move": ["old"], "on_primary": ["check"], "run": ["./missing"]}
+arguments = {"move": ["old"], "on_primary": ["check"], "run": ["./missing"], "files": ["export", "a", "--from=b"]}
 errors = {}
 for name in [name.removeprefix("litefs_") for name in get_commands() if name.startswith("litefs_")]:
     try:
