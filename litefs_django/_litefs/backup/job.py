@@ -237,7 +237,7 @@ class Job:
         if self._successor is None:
             store = BackupStore(database_url(config.url, self._name), mkdir=not self._record.has_written)
             self._successor = Successor(store, self._ltx, self._cluster, self._record)
-        if self._leader is None or not self._cluster.own_ids:  # hundreds of jobs must not all ask each node
+        if self._leader is None or self._cluster.cluster is None:  # hundreds of jobs must not all ask each node
             self._shared.update_cluster()
         backup = self._successor.take_over(self._replica_at)
         if self._leader is None:  # an added database may be deleted, and then has no regular heartbeat

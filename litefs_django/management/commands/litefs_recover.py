@@ -106,12 +106,12 @@ class Command(LiteFSCommand):
                 self._recover_added(file, absence, configured.values())
 
     def _find_pending_files(self) -> Catalog | None:
-        """Return the backup of the shared directories if another cluster wrote it, and it is not restored yet."""
+        """Return the backup of the shared directories if another cluster may have written it, and it is not restored."""
         from litefs_django._litefs.backup.catalog import Catalog
         from litefs_django._litefs.backup.discovery import why_absent
 
         catalog = Catalog(open_store(self._url, _FILES))
-        if catalog.mark is None or catalog.mark.cluster in (None, read_cluster_id(self._settings.data_path)):
+        if catalog.mark is None or catalog.mark.cluster == (read_cluster_id(self._settings.data_path) or ""):
             return None
         if NodeRecord(self._settings.data_path, _FILES, catalog.store.url).permit() is not None:
             return None

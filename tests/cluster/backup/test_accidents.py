@@ -6,12 +6,14 @@ import os
 import shutil
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.backup.records import read_mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django.directories.database import NAME as FILES
 from tests.support.applications import IDLE, python
@@ -92,7 +94,7 @@ def test_all_machines_are_lost(make_site: MakeCluster, tmp_path: Path) -> None:
     assert start_restoring([replica], moment) == ["a c d"]  # the cluster has data
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "files", "mistake"),
     [(1, ["upload"], "disk"), exhaustive(3, ["upload"], "disk"), exhaustive(3, [], "url")],
@@ -108,6 +110,11 @@ def test_files_return_after_a_start_without_the_backup(
     store(lost, "a")
     wait_until_stored(lost, FILES)
     lost.stop()
+    if size == 1:  # as if the backup of the files had begun before LiteFS knew its cluster
+        files_store = BackupStore(f"file://{tmp_path}/store/{FILES}", mkdir=False)
+        mark = read_mark(files_store)
+        assert mark is not None
+        write_mark(files_store, replace(mark, cluster=None))
 
     empty = tmp_path / ("store" if mistake == "disk" else "typo")
     (tmp_path / "store").rename(tmp_path / "away")

@@ -20,6 +20,7 @@ from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
+from tests.support.health import wait_until_healthy
 from tests.support.machine import ROOT
 from tests.support.markdown import code_after
 from tests.support.node import Node
@@ -55,6 +56,7 @@ def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: Ma
             assert reply.status == 503
         node.wait_for(lambda: read(node.media / "a") == "kept", "the mount is back")
         node.wait_ready()
+        wait_until_healthy(node)  # the supervisor restarts only a process that it has seen working
     assert local_files(node) == []
     (node.media / "c").write_text("the directory is an ordinary one again")
 

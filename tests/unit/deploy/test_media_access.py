@@ -195,7 +195,7 @@ def test_the_first_deploy_copies_the_keys_of_the_local_nodes(checkout: Checkout)
     checkout.add({SETTINGS: f'{own}\nEXPORTS = BASE_DIR / "var" / "exports"'})
     assert checkout.deploy(*FIRST).has_begun
     code = 'print(settings.LITEFS_DEPLOY["PUBLIC_UPLOADS"], *settings.ONLINE_LITEFS["SHARED_DIRECTORIES"])'
-    assert checkout.printed_on_machine(code) == "True var/exports"
+    assert checkout.printed_on_machine(code) == "True var/exports MEDIA_ROOT"
 
 
 @pytest.mark.slow
