@@ -106,7 +106,7 @@ class Command(LiteFSCommand):
                 self._recover_added(file, absence, configured.values())
 
     def _find_pending_files(self) -> Catalog | None:
-        """Return the backup of the shared directories if another cluster may have written it, and it is not restored."""
+        """Return the shared directories' backup if another cluster may have written it, and it is not restored."""
         from litefs_django._litefs.backup.catalog import Catalog
         from litefs_django._litefs.backup.discovery import why_absent
 
