@@ -83,8 +83,8 @@ class Interrupter:
         # Like the lines of atomic() itself, the call of this method comes before the backend can do anything.
         if self.raised is not None or frame.f_code is DatabaseWrapper.savepoint_rollback.__code__:
             return
-        # In Python 3.14, the lock of Django's signal would stay taken, with any backend.
-        if frame.f_code.co_filename == dispatcher.__file__:
+        # The lock of Django's signal (in Python 3.14) or Python's import lock would stay taken, with any backend.
+        if frame.f_code.co_filename in (dispatcher.__file__, "<frozen importlib._bootstrap>"):
             return
         point: list[object] = [event, position, id(frame.f_code)]
         length = 2 + self._depth + frame.f_code.co_filename.endswith(_HELPERS)
