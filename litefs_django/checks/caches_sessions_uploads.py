@@ -26,9 +26,7 @@ from django.utils.module_loading import import_string
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import check, cluster_settings, valid_settings
 from litefs_django.checks.configuration import engine_hint, other_sqlite_files
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT as SHARES_MEDIA_ROOT
-from litefs_django.checks.setups import Setup, current_setup
-from litefs_django.checks.setups import nodes_litefs as nodes_litefs
+from litefs_django.checks.setups import SHARES_MEDIA_ROOT, Setup, current_setup, nodes_litefs
 from litefs_django.checks.uses import cache_user
 
 

@@ -14,7 +14,8 @@ from django.core.checks import CheckMessage, Warning
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import check, cluster_settings, valid_settings
-from litefs_django.checks.caches_sessions_uploads import is_shared, nodes_litefs
+from litefs_django.checks.caches_sessions_uploads import is_shared
+from litefs_django.checks.setups import nodes_litefs
 
 _SCHEDULER = re.compile(
     rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M

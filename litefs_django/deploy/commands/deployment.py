@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
+from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands import dry_run, interruption, removing, replacing, status
 from litefs_django.deploy.commands.restoring import Restore

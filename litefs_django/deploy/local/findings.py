@@ -142,7 +142,7 @@ def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
     return Finding("W117", message, "Combine the two:", lines)
 
 
-def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE) -> str:
+def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE, *, shortens_hints: bool = True) -> str:
     """Return a paragraph with the findings that are not silenced, or ""."""
     silenced = {*settings.SILENCED_SYSTEM_CHECKS, *site.deployed.get("SILENCED_SYSTEM_CHECKS", ())}
     has_options = bool(site.deployed) or "LITEFS_DEPLOY" in site.loaded.values
@@ -151,7 +151,7 @@ def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE)
         if finding.id in silenced:
             continue
         lines.append(f"- {finding.message} ({finding.id})")
-        is_whole = finding.lines or title != _TITLE
+        is_whole = finding.lines or not shortens_hints
         lines.append(f"  {finding.hint if is_whole else _first_sentence(finding.hint)}")
         for line in finding.lines:
             # A second definition would erase what the earlier hints have added.

@@ -34,9 +34,11 @@ class WrittenFiles:
         new = {each.directory: each for each in self._find() if each.directory not in self._reported}
         self._reported.update(new)
         self.due = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * (time.thread_time() - began))
+        if not new:
+            return ""
         file = findings.place_for_options(self._site.directory)
         found = (Finding("E136", each.message, *each.fix(file)) for each in new.values())
-        return findings.summarize(found, self._site, "Warning: the nodes have different files:")
+        return findings.summarize(found, self._site, "Warning: the nodes have different files:", shortens_hints=False)
 
     def _find(self) -> Iterator[Unshared]:
         site = self._site

@@ -128,12 +128,11 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
 
 
 def _public_uploads(file: SettingsFile, first: FirstArguments, loaded: LoadedSettings, console: Console) -> str:
-    is_public = False
-    if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}):
+    if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}) or not upload_access.has_uploads():
         return _own_value(loaded, "PUBLIC_UPLOADS")
-    if upload_access.has_uploads() and first.dry_run:
+    if first.dry_run:
         is_public = upload_access.assume(console, "The dry run assumes")
-    elif upload_access.has_uploads():
+    else:
         is_public = upload_access.ask(console, file.path.name)
     return "True" if is_public else "[]"
 

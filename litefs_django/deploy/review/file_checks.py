@@ -11,9 +11,10 @@ from pathlib import Path
 from django.apps import apps
 from django.conf import global_settings
 
-from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
+from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.site import local_uploads
+from litefs_django.deploy.on_machine.site_files.unshared import adding_line
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.review.findings import Finding, listing
 
@@ -30,10 +31,10 @@ def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     if key == "INCLUDE" and project.deploy.include is None:  # the line replaces the default
         places = (*project.static_directories, *project.locale_directories)
         paths = [*paths, *(it for it in places if any(it in path.parents for path in project.files.shipped_ignored))]
-    names = json.dumps(sorted({project.name(path) for path in paths}), ensure_ascii=False)
+    names = {project.name(path) for path in paths}
     if key in project.loaded.values["LITEFS_DEPLOY"]:
-        return f'LITEFS_DEPLOY["{key}"] += {names}'
-    return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({names})'
+        return f'LITEFS_DEPLOY["{key}"] += {json.dumps(sorted(names), ensure_ascii=False)}'
+    return adding_line(key, names)
 
 
 def sharing_call(*, media_root: bool = False) -> list[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from litefs_django._litefs.system.json_records import field_values, from_json
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
+from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
