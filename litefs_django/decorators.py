@@ -15,8 +15,9 @@ from django.db import OperationalError
 from django.utils.asyncio import async_unsafe
 from django.utils.decorators import method_decorator
 
-from litefs_django import conf, current_request, node
-from litefs_django.current_request import StopReason
+from litefs_django import conf, node
+from litefs_django.db import current_request
+from litefs_django.db.current_request import StopReason
 from litefs_django.forwarding import function_calls, read_or_write
 from litefs_django.forwarding.view_wrapping import with_context
 

@@ -1,4 +1,7 @@
-"""Distinguishes a task that has killed its worker from one that a failover or a deploy has interrupted."""
+"""Distinguishes a task that has killed its worker from one that a failover or a deploy has interrupted.
+
+The results of failed tasks store the path of `WorkerCrashed`, and sites import it from there. So it cannot move.
+"""
 
 from __future__ import annotations
 

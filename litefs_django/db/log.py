@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from litefs_django import current_request
+from litefs_django.db import current_request
 
 _is_logging: ContextVar[bool] = ContextVar("litefs_django_logging", default=False)
 

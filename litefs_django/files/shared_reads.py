@@ -15,8 +15,9 @@ from typing import NamedTuple, TypeVar
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 
-from litefs_django import conf, current_request
+from litefs_django import conf
 from litefs_django._litefs import shared_mounts
+from litefs_django.db import current_request
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, Tree

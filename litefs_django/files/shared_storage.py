@@ -9,7 +9,8 @@ from django.conf import settings
 from django.core.files.storage import FileSystemStorage
 from django.utils.deconstruct import deconstructible
 
-from litefs_django import current_request, node
+from litefs_django import node
+from litefs_django.db import current_request
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.files import media_url, shared_reads, used_names
 from litefs_django.files.signed_storage import SignedStorage, are_all_public

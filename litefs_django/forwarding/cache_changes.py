@@ -22,8 +22,8 @@ from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.utils.module_loading import import_string
 
-from litefs_django import current_request
-from litefs_django.current_request import RequestState
+from litefs_django.db import current_request
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding.log import logger
 
 _MISSING = object()  # the cache has no such entry

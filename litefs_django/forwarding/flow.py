@@ -29,10 +29,11 @@ from django.http.response import HttpResponseBase
 from django.urls import ResolverMatch
 from django.utils.encoding import escape_uri_path
 
-from litefs_django import conf, current_request, node
+from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.current_request import RequestState, StopReason
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
+from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import (
     cache_changes,

@@ -21,12 +21,12 @@ from django.urls import set_script_prefix
 from django.utils.functional import cached_property
 
 from litefs_django import conf
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.forwarding import error_pages, headers
 from litefs_django.forwarding.body import Body, UnclosedFile, read_length, read_to_end, store
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.signing import Delivery, Hop, SignedParts
-from litefs_django.side_effects import SideEffects
 
 _OURS = "HTTP_LITEFS_DJANGO_"
 _HOP = f"{_OURS}HOP"

@@ -14,7 +14,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
-from litefs_django import conf, current_request
+from litefs_django import conf
+from litefs_django.db import current_request
 from litefs_django.db.write_detection import as_text, calls_writing_function, find_writing_functions, may_write
 
 T = TypeVar("T")

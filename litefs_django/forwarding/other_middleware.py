@@ -16,7 +16,7 @@ from django.core.handlers.exception import convert_exception_to_response
 from django.db import connections
 from django.http import HttpRequest, HttpResponse
 
-from litefs_django import current_request
+from litefs_django.db import current_request
 from litefs_django.exceptions import ForwardRequest
 
 GetResponse = Callable[[HttpRequest], Any]

@@ -24,6 +24,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.db import write_detection
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes, receivers, sent_mail
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
@@ -33,7 +34,6 @@ from litefs_django.forwarding.original_request import keep_original
 from litefs_django.forwarding.view_attempt import Attempt, run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
-from litefs_django.side_effects import SideEffects
 
 
 @sync_and_async_middleware

@@ -20,7 +20,7 @@ from django.http.response import HttpResponseBase
 from litefs_django import metrics, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE, LiteFSSettings
-from litefs_django.current_request import RequestState
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
 NAME = "litefs_position"

@@ -20,14 +20,14 @@ from django.dispatch import Signal
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
-from litefs_django import current_request
-from litefs_django.current_request import RequestState
+from litefs_django.db import current_request
+from litefs_django.db.current_request import RequestState
+from litefs_django.db.side_effects import SideEffects, name_of
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import cache_changes, long_views
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.other_middleware import is_forward_request
 from litefs_django.forwarding.signing import HOP
-from litefs_django.side_effects import SideEffects, name_of
 
 Receiver = Callable[..., Any]
 # Gets a receiver and its arguments. The block calls the receiver, if the value is True.

@@ -25,8 +25,8 @@ from litefs_django import node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.writing import request_ids
+from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.forwarding import error_pages, log
 from litefs_django.forwarding.blocking_steps import RunInThread, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort

@@ -10,8 +10,8 @@ from typing import Any
 from django.core.mail.backends.base import BaseEmailBackend
 from django.db import connections
 
-from litefs_django import current_request
-from litefs_django.side_effects import describe_mail
+from litefs_django.db import current_request
+from litefs_django.db.side_effects import describe_mail
 
 # True in a backend, which may pass its mails on to another one.
 _is_sending: ContextVar[bool] = ContextVar("litefs_django_mail", default=False)

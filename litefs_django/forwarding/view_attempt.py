@@ -16,10 +16,11 @@ from django.db import connections
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
-from litefs_django import current_request
-from litefs_django.current_request import Marker, RequestState, StopReason
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
+from litefs_django.db.current_request import Marker, RequestState, StopReason
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest
 from litefs_django.forwarding import cache_changes, error_pages, function_calls, log, receivers
 from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
@@ -30,7 +31,6 @@ from litefs_django.forwarding.repeating import find_earlier_run
 from litefs_django.forwarding.signing import Delivery, DeliveryKind
 from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
-from litefs_django.side_effects import SideEffects
 
 
 @dataclass(kw_only=True)

@@ -11,7 +11,7 @@ from typing import Any
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.handlers.base import BaseHandler
 
-from litefs_django import current_request
+from litefs_django.db import current_request
 
 
 def with_context(view: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:

@@ -17,8 +17,8 @@ from litefs_django._litefs.backup.errors import IS_MOUNTED, NotInBackup
 from litefs_django._litefs.config.validators import backup_url, database_name_problem
 from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.db.moments import format_exactly
 from litefs_django.management.base import deployed_hint
-from litefs_django.moments import format_exactly
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.store import BackupStore

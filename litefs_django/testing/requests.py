@@ -19,12 +19,13 @@ from django.db.transaction import TransactionManagementError
 from django.http import HttpRequest
 from django.test.client import AsyncClientHandler, ClientHandler, FakePayload
 
-from litefs_django import conf, current_request
-from litefs_django.current_request import RequestState
+from litefs_django import conf
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
+from litefs_django.db.current_request import RequestState
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.forwarding import cache_changes, function_calls, read_or_write, sent_mail
 from litefs_django.forwarding.other_middleware import convert_forward_requests, is_forward_request, stop_outer_views
-from litefs_django.side_effects import SideEffects
 from litefs_django.testing.simulation import Simulation, is_in_transaction, is_replicated
 
 

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, transaction
 
-from litefs_django import current_request, metrics
+from litefs_django import metrics
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.system import file_lock
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait

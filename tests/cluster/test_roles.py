@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 from django.db import OperationalError, transaction
 
-from litefs_django.current_request import ViewTransaction
 from litefs_django.db.backends.sqlite3 import pool, role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.changes import ChangeDetector
@@ -23,6 +22,7 @@ from litefs_django.db.backends.sqlite3.reading import long_reads, read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
+from litefs_django.db.current_request import ViewTransaction
 from litefs_django.exceptions import NotPrimaryError
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.errors import DeployError
@@ -19,7 +20,6 @@ from litefs_django.deploy.rollout import migrating, rollback, switching, upgradi
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, names
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
-from litefs_django.moments import format_moment, parse_moment
 
 _NO_WAIT = "Writes: continue during the switch."
 

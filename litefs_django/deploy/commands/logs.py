@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from django.core.management.base import CommandError
 
+from litefs_django.db.moments import format_exactly, format_moment, parse_moment
 from litefs_django.deploy.commands.status import chosen, deployed
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.moments import format_exactly, format_moment, parse_moment
 
 _DEFAULT_LINES = 100
 _MAX_LINES = 10**9  # journalctl reads an int of C

@@ -13,6 +13,7 @@ from django.template.defaultfilters import filesizeformat
 from litefs_django._litefs.health.deploy_commands import how_to_replace
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.db.moments import format_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -22,7 +23,6 @@ from litefs_django.deploy.machines.deployed_secrets import read_keys
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.upgrading import too_old
-from litefs_django.moments import format_moment
 
 _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
 _NOT_SERVING = (Rule.NODE_DOWN, Rule.VOTER_UNREACHABLE, Rule.RELEASE_FAILED, Rule.RELEASE_OUTDATED, Rule.SERVER_HELD)

@@ -1,1 +1,1 @@
-"""Keeps each trial of a site away from real files and services (DESIGN.md)."""
+"""Keeps each isolated run of a site away from real files and services (DESIGN.md)."""

@@ -1,4 +1,4 @@
-"""Makes this process follow the rules of a trial. This cannot be undone."""
+"""Makes this process follow the rules of an isolated run. This cannot be undone."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _guard: _Guard | None = None
 
 
 def enter(isolation: Isolation, *, may_mount: bool = False) -> None:
-    """Begin the trial, before any code of the site runs. Further calls do nothing.
+    """Begin the isolation, before any code of the site runs. Further calls do nothing.
 
     If the process or its children `may_mount`, the kernel cannot confine their writes.
     """
@@ -53,7 +53,7 @@ def enter(isolation: Isolation, *, may_mount: bool = False) -> None:
 
 
 def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False) -> dict[str, Any]:
-    """Begin the trial, and return the settings of a module. Pass them to `services.replaced_settings` next."""
+    """Begin the isolation, and return the settings of a module. Pass them to `services.replaced_settings` next."""
     enter(isolation, may_mount=may_mount)
     with libraries.explaining_failure(isolation):
         settings = {name: value for name, value in vars(import_module(module)).items() if name.isupper()}
@@ -167,7 +167,7 @@ class _Guard:
             self._isolation.refuse("service", f"it connects to {host}")
 
     def _check_signal(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """A site may stop or reload the process of a real PID file. The trial's own processes share its group."""
+        """A site may stop or reload the process of a real PID file. The run's own processes share its group."""
         target, number = arguments
         is_own = event == "os.kill" and target > 0 and os.getpgid(target) == os.getpgrp()
         if number and not is_own:

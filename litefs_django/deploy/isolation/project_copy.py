@@ -34,10 +34,10 @@ class _Tree:
 def copy_project(
     root: Path, targets: Collection[Path], *, without: Collection[Path] = (), writable: Collection[Path] = ()
 ) -> list[Path]:
-    """Copy `root` to each target. Return the directories of data that a trial can only read.
+    """Copy `root` to each target. Return the directories of data that an isolated run can only read.
 
     These have too many files, unless they must be `writable`, or are links out of the project. A linked file behaves
-    like a copy, because a trial replaces the link before it writes.
+    like a copy, because the run replaces the link before it writes.
     """
     root = root.resolve()
     left_out = {os.path.realpath(each) for each in (*without, *targets)}

@@ -1,4 +1,4 @@
-"""The rules of a trial, and the record of what they have refused."""
+"""The rules of an isolated run, and the record of what they have refused."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MAX_CAUSES = 20
 
 
 class Isolated(PermissionError):
-    """The site has tried something that its trial forbids. `reason` is a clause like "it runs git"."""
+    """The site has tried something that its isolation forbids. `reason` is a clause like "it runs git"."""
 
     reason = ""
 
@@ -42,7 +42,7 @@ class Refusal:
 
 @dataclass(frozen=True)
 class Isolation:
-    """A trial writes only below `directory` and `also_writable`. It reads everywhere.
+    """An isolated run writes only below `directory` and `also_writable`. It reads everywhere.
 
     Services and programs are allowed with `has_services`. With `has_online_settings`, they are allowed until the
     settings are loaded. Otherwise, a program may run only while the site starts, and only if the kernel confines it.
@@ -80,7 +80,7 @@ class Isolation:
         return self.has_own_tmp and path.startswith(("/tmp/", "/var/tmp/")) and not self.may_write(path)
 
     def stand_in(self, real_path: str) -> str:
-        """Return the trial's own path for one outside of it."""
+        """Return the run's own path for one outside of it."""
         return f"{self.writable[0]}outside{real_path}"
 
     def record(self, kind: Kind, reason: str) -> None:
@@ -95,7 +95,7 @@ class Isolation:
 
     def refuse(self, kind: Kind, reason: str) -> NoReturn:
         self.record(kind, reason)
-        error = Isolated(errno.EACCES, f"This trial of the site must change nothing real, but {reason}")
+        error = Isolated(errno.EACCES, f"This isolated run of the site must change nothing real, but {reason}")
         error.reason = reason
         raise error
 

@@ -18,9 +18,9 @@ _LOCAL_STORAGES = ("django.core.files.storage.filesystem", "django.core.files.st
 
 
 def replaced_settings(isolation: Isolation, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings with which an ordinary site needs nothing that its trial refuses.
+    """Return the settings with which an ordinary site needs nothing that its isolation refuses.
 
-    Mail is discarded, or printed if the trial has services.
+    Mail is discarded, or printed if the run has services.
     """
     mail = f"django.core.mail.backends.{'console' if isolation.has_services else 'dummy'}.EmailBackend"
     replaced: dict[str, Any] = {}

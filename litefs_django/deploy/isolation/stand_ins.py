@@ -1,4 +1,4 @@
-"""Gives a trial its own versions of the outside files that ordinary sites write.
+"""Gives an isolated run its own versions of the outside files that ordinary sites write.
 
 These are logs, SQLite files, and what the site writes while it starts. The guard checks each call afterwards, so a call
 that this module misses is refused.
@@ -91,7 +91,7 @@ class StandIns:
         own = self._for_reading(path) if dir_fd is None else path
         if dir_fd is None and not os.path.lexists(path):
             own = self._for_writing(path, needs_content=False)
-        if own is path or not os.path.isdir(own):  # another process of the trial may have made it
+        if own is path or not os.path.isdir(own):  # another process of the run may have made it
             call(own, mode, dir_fd=dir_fd)
 
     def _rename(self, call: _Function, src: Any, dst: Any, **kwargs: Any) -> None:
@@ -242,7 +242,7 @@ def _is_small_file(path: str) -> bool:
 
 
 def _copy(source: str, target: str, publish: Callable[[str, str], None]) -> None:
-    """Let no other process of the trial see a partial copy."""
+    """Let no other process of the run see a partial copy."""
     with tempfile.TemporaryDirectory(dir=os.path.dirname(target)) as directory:
         copy = shutil.copy(source, directory)
         with suppress(FileExistsError):  # another process was faster

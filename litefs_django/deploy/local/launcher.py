@@ -22,6 +22,7 @@ from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import build, requirements
 from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import copy_database, local_databases
 from litefs_django.deploy.console import Console
@@ -35,7 +36,6 @@ from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
 from litefs_django.deploy.local.written_files import WrittenFiles
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.review.findings import Finding
-from litefs_django.deploy.waiting import wait_for
 
 _FIRST_PORT = 8001
 _LAST_LINES = 10  # of a node that has failed

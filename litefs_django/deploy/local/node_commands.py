@@ -9,11 +9,11 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
 from litefs_django.deploy.local.workspace import Address, Workspace
 from litefs_django.deploy.review.settings_checks import WORKERS
-from litefs_django.deploy.waiting import wait_for
 
 _STOP_TIMEOUT = 3.0  # seconds
 _WORKER_NAMES = {"db_worker", *(line.split()[2] for line in WORKERS.values() if "manage.py" in line)}

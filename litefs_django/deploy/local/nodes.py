@@ -24,7 +24,7 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.system.mount_table import is_mounted, mounts_in, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.deploy.waiting import wait_for
+from litefs_django._litefs.system.waiting import wait_for
 
 START_TIMEOUT = 120.0  # seconds
 _STOP_TIMEOUT = 30.0

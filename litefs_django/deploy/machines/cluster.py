@@ -20,13 +20,13 @@ from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.waiting import wait_for
 
 T = TypeVar("T")
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.visit import Findings
@@ -21,7 +22,6 @@ from litefs_django.deploy.machines.public_side import PublicSide, addresses_of, 
 from litefs_django.deploy.on_machine.site_files.unshared import Unshared
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import State
-from litefs_django.deploy.waiting import wait_for
 
 _MAX_LINES = 10
 

@@ -26,13 +26,13 @@ from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.checks.caches_sessions_uploads import is_on_disk
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.moments import parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.migrations import known_migrations
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
-from litefs_django.moments import parse_moment
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 

@@ -50,7 +50,7 @@ class IsolatedSite:
         if self.is_migrated:
             return
         if reasons:
-            self.untried.append("the trial has ended early, so later migrations and the page were not tried either.")
+            self.untried.append("the rehearsal ended early, so later migrations and the page were not tried either.")
             return
         self._check_settings()
         if refusals:

@@ -12,8 +12,8 @@ from django.utils.encoding import force_bytes
 from litefs_django import conf
 from litefs_django._litefs.backup.errors import BackupError
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.waiting import wait_for
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.store import BackupStore

@@ -12,11 +12,11 @@ from typing import Any
 from django.conf import settings
 
 from litefs_django._litefs.config.settings import AlertsConfig
-from litefs_django.alert_channels import BLOCKED_PORTS, is_rejected_sender
 from litefs_django.checks.uses import mail_sender
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding
+from litefs_django.monitoring.alert_channels import BLOCKED_PORTS, is_rejected_sender
 
 _SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _SENDERS = ("DEFAULT_FROM_EMAIL", "SERVER_EMAIL")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.installing import names
-from litefs_django.deploy.waiting import wait_for
 
 _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate a large database
 

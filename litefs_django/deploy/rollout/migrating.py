@@ -50,7 +50,7 @@ def rehearse(
         try:
             found = primary.task(release.id, "rehearse", **page_arguments(release))
         except DeployError as error:
-            raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
+            raise DeployError(f"{error}\n\nThe rehearsal has failed. The database is unchanged.") from error
     report(cluster, console, release, found)
     if not found["names"]:
         if move_seconds is not None:

@@ -7,13 +7,13 @@ from typing import Any
 
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.moments import format_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA
-from litefs_django.moments import format_moment
 
 _NOT_STARTED = "Nothing was migrated or served."
 _COST_OF_NEW_KEY = (

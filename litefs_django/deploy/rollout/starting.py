@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection
 from contextlib import suppress
 
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -14,7 +15,6 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.preflight import known_addresses
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import await_server
-from litefs_django.deploy.waiting import wait_for
 
 _ELECTION_TIMEOUT = 120.0  # seconds
 _START_TIMEOUT = 30.0

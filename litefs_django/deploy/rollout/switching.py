@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.visit import Response, page_problem
 from litefs_django.deploy.console import Console
@@ -16,7 +17,6 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import await_server, holding, primary_and_replicas
 from litefs_django.deploy.rollout.installing import names
-from litefs_django.deploy.waiting import wait_for
 
 _READY_TIMEOUT = 60.0  # seconds
 _MEMBER_TIMEOUT = 120.0

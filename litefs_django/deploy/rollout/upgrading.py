@@ -47,7 +47,7 @@ def stop_left_behind(cluster: Cluster, console: Console) -> None:
 def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Release) -> None:
     """Try the migrations and the page while the old release serves. Only that release can open the mount."""
     size = int(primary.ask("size_of_databases"))
-    migrating.require_space(cluster, _COPIES * size, "The trial needs", [primary])
+    migrating.require_space(cluster, _COPIES * size, "The rehearsal needs", [primary])
     with console.step("Trying the release on a copy of the database"):
         try:
             files = primary.task_on_copies(release.id, layout.EXPORTED, "database_files")
@@ -56,7 +56,7 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
             primary.change("export_databases", primary.facts.current, *existing)
             found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page_arguments(release))
         except DeployError as error:
-            raise DeployError(f"{error}\n\nThe trial has failed. No node was stopped.") from error
+            raise DeployError(f"{error}\n\nThe rehearsal has failed. No node was stopped.") from error
     migrating.report(cluster, console, release, found)
 
 

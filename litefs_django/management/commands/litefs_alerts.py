@@ -15,7 +15,6 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django import alert_channels
 from litefs_django._litefs.alerts import times
 from litefs_django._litefs.alerts.heartbeat import request_heartbeat, timeout_error
 from litefs_django._litefs.alerts.message import one_line
@@ -26,6 +25,7 @@ from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.management.base import LiteFSCommand, require_supervised_settings
+from litefs_django.monitoring import alert_channels
 
 
 class Command(LiteFSCommand):

@@ -18,6 +18,7 @@ from litefs_django._litefs.databases.page_checksums import EMPTY
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.moments import format_moment
 from litefs_django.management.backup_options import (
     add_url_argument,
     database_names,
@@ -27,7 +28,6 @@ from litefs_django.management.backup_options import (
     open_store,
 )
 from litefs_django.management.base import LiteFSCommand, command_errors, format_size, require_supervised_settings
-from litefs_django.moments import format_moment
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.overview import RestorableRange

@@ -11,11 +11,11 @@ from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local.nodes import answers
 from litefs_django.deploy.local.workspace import NAMES, Workspace
-from litefs_django.deploy.waiting import wait_for
 from litefs_django.management.base import LiteFSCommand, find_manage_py
 
 _TIMEOUT = 30.0  # seconds for a node to start, or to become the primary

@@ -27,10 +27,10 @@ from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.management import copying
 from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
-from litefs_django.moments import format_moment, parse_moment
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.catalog import Catalog

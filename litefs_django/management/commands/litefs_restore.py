@@ -10,9 +10,9 @@ from django.core.management.base import CommandError, CommandParser
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.management.backup_options import add_url_argument, find_file, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, format_size
-from litefs_django.moments import format_moment, parse_moment
 
 
 class Command(LiteFSCommand):

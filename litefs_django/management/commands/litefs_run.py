@@ -19,9 +19,9 @@ from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files, refuse_disabled_node
 from litefs_django.checks.machine import check_apparmor, check_volume
+from litefs_django.db.moments import parse_moment
 from litefs_django.management.base import LiteFSCommand, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
-from litefs_django.moments import parse_moment
 
 _NEWEST = "newest"
 

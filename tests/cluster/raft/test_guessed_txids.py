@@ -18,10 +18,10 @@ from django.http import HttpRequest, HttpResponse
 from litefs_django._litefs.databases.transaction_files import file_name
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
 from litefs_django._litefs.system.futex import Futexes
-from litefs_django.current_request import track_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
+from litefs_django.db.current_request import track_request
 from litefs_django.forwarding import read_your_writes
 from litefs_django.forwarding.flow_runner import run_steps
 from tests.support.cluster import Cluster

@@ -11,8 +11,8 @@ import pytest
 from django.http import HttpRequest
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django.current_request import track_request
 from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
+from litefs_django.db.current_request import track_request
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.fixtures import StartPython

@@ -21,9 +21,9 @@ import pytest
 from django.db import OperationalError, transaction
 from django.db.models import CharField
 
-from litefs_django import current_request
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.exceptions import CommitOutcomeUnknown

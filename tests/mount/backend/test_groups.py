@@ -18,8 +18,9 @@ from django.db import IntegrityError, OperationalError, ProgrammingError, connec
 from django.db.backends.sqlite3 import base
 from django.db.models import TextChoices
 
-from litefs_django import CommitOutcomeUnknown, current_request
+from litefs_django import CommitOutcomeUnknown
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing import group_connection, group_queue, standby_wait
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection

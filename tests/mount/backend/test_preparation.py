@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 from django.http import HttpRequest
 
-from litefs_django.current_request import track_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.cursor import _warn_once
+from litefs_django.db.current_request import track_request
 from litefs_django.exceptions import NotPrimaryError
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections

@@ -18,8 +18,8 @@ from django.db import IntegrityError, NotSupportedError, OperationalError, trans
 from django.db.utils import DatabaseError
 from pytest_django import DjangoDbBlocker
 
-from litefs_django import current_request
 from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.error_handling import StaleConnection

@@ -24,7 +24,8 @@ from django.db.backends.signals import connection_created
 from django.db.models import F
 from django.db.utils import ConnectionHandler
 
-from litefs_django import current_request, metrics
+from litefs_django import metrics
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.writing import request_ids
 from tests.support.cluster import Cluster

@@ -13,9 +13,10 @@ import pytest
 from django.db import IntegrityError, connections, transaction
 from django.test import RequestFactory
 
-from litefs_django import CommitOutcomeUnknown, current_request
-from litefs_django.current_request import Marker, RequestState
+from litefs_django import CommitOutcomeUnknown
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing import group_queue, request_ids
+from litefs_django.db.current_request import Marker, RequestState
 from litefs_django.management import copying
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables

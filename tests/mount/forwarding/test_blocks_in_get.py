@@ -11,7 +11,7 @@ from django.db import transaction
 from django.http import HttpRequest
 from django.urls import ResolverMatch
 
-from litefs_django import current_request
+from litefs_django.db import current_request
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
 from tests.support.locks import is_free, writer_lock

@@ -12,9 +12,9 @@ from django.views.debug import ExceptionReporter
 
 from litefs_django import conf
 from litefs_django._litefs.config.changed_settings import as_text
-from litefs_django.alert_channels import default_site_name
 from litefs_django.checks.alerts import check_alert_channels, check_alert_mail, check_alert_urls
 from litefs_django.checks.configuration import check_settings
+from litefs_django.monitoring.alert_channels import default_site_name
 from tests.unit.configuring import Configure, ids
 
 TOKEN = "s3cr3t"

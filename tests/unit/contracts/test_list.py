@@ -25,8 +25,8 @@ def names_in(tables: str) -> set[str]:
 PAGE = (ROOT / "docs/reference/patches.md").read_text()
 LISTED = names_in(PAGE)
 
-# Do not add a name. Each patch is one more way in which a trial differs from production.
-PATCHES_OF_TRIALS = """
+# Do not add a name. Each patch is one more way in which an isolated run differs from production.
+PATCHES_OF_ISOLATION = """
 app.ready AppConfig.create BaseDatabaseWrapper.connect builtins.open DictConfigurator.configure_handler
 FileHandler.__init__ FileSystemStorage.location.func io.open MigrationExecutor.apply_migration os.access os.chmod
 os.environ.__getitem__ os.listdir os.lstat os.mkdir os.open os.path.lexists os.remove os.rename os.replace os.rmdir
@@ -76,13 +76,13 @@ def test_the_list_has_the_patches_of_loops(tmp_path: Path) -> None:
     patched = set(subprocess.check_output(command, cwd=ROOT, env=environment, text=True).split())
     assert {"cache.decr", "os.rmdir"} <= patched
     assert patched - LISTED == set()
-    assert {name for name in patched if not name.startswith("cache.")} <= set(PATCHES_OF_TRIALS.split())
+    assert {name for name in patched if not name.startswith("cache.")} <= set(PATCHES_OF_ISOLATION.split())
 
 
-def test_trials_get_no_further_patch(sources: dict[Path, str]) -> None:
-    allowed = PATCHES_OF_TRIALS.split()
-    assert names_in(PAGE.partition("## Patches in trials")[2].partition("\n## ")[0]) == set(allowed)
-    # A name that the page lists for another use must not come into trials either.
+def test_isolated_runs_get_no_further_patch(sources: dict[Path, str]) -> None:
+    allowed = PATCHES_OF_ISOLATION.split()
+    assert names_in(PAGE.partition("## Patches in isolated runs")[2].partition("\n## ")[0]) == set(allowed)
+    # A name that the page lists for another use must not come into isolated runs either.
     folders = [ROOT / "litefs_django/deploy" / name for name in ("isolation", "local", "project")]
     modules = [Module(source) for path, source in sources.items() if path.parent in folders]
     patched = {name for module in modules for name in patches(module)}

@@ -7,8 +7,8 @@ import sqlite3
 import pytest
 
 from litefs_django._litefs.config.settings import Node
-from litefs_django.current_request import StopReason, track_request
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
+from litefs_django.db.current_request import StopReason, track_request
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 

@@ -16,11 +16,11 @@ from django.http import HttpResponse
 from django.test import override_settings
 from hypothesis import HealthCheck, given, settings, strategies
 
-from litefs_django import current_request
-from litefs_django.current_request import RequestState
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
+from litefs_django.db.current_request import RequestState
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.forwarding import cache_changes
-from litefs_django.side_effects import SideEffects
 from tests.unit.contracts import covers
 
 KEYS = ["a", "b"]

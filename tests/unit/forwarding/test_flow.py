@@ -14,9 +14,10 @@ from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
-from litefs_django import conf, current_request, node
-from litefs_django.current_request import StopReason
+from litefs_django import conf, node
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
+from litefs_django.db.current_request import StopReason
 from litefs_django.forwarding import receivers, signing, waiting
 from litefs_django.forwarding.blocking_steps import (
     Forward,

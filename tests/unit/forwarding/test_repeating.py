@@ -18,8 +18,9 @@ from django.test import RequestFactory, override_settings
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
 
-from litefs_django import conf, current_request, node
+from litefs_django import conf, node
 from litefs_django._litefs import overload
+from litefs_django.db import current_request
 from litefs_django.decorators import never_repeat
 from litefs_django.exceptions import ForwardRequest
 from litefs_django.forwarding import envelope, repeating, sending, signing

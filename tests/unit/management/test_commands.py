@@ -14,7 +14,7 @@ from django.test import override_settings
 
 from litefs_django._litefs.backup.discovery import find_added
 from litefs_django._litefs.backup.store import BackupStore
-from litefs_django.moments import format_moment, parse_moment
+from litefs_django.db.moments import format_moment, parse_moment
 from tests.unit._litefs.backup.conftest import clock, node
 from tests.unit._litefs.backup.simulation import Clock, Node
 

@@ -22,10 +22,9 @@ from django.db.backends.sqlite3 import base  # Django fails if its `features` is
 from django.db.utils import DatabaseErrorWrapper, Error, OperationalError
 from django.utils.functional import cached_property
 
-from litefs_django import conf, current_request
+from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.current_request import ViewTransaction
-from litefs_django.db import loading
+from litefs_django.db import current_request, loading
 from litefs_django.db.backends.sqlite3.client import DatabaseClient
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.backends.sqlite3.creation import DatabaseCreation
@@ -42,6 +41,7 @@ from litefs_django.db.backends.sqlite3.interrupted_steps import InterruptibleWra
 from litefs_django.db.backends.sqlite3.introspection import DatabaseIntrospection
 from litefs_django.db.backends.sqlite3.operations import DatabaseOperations
 from litefs_django.db.backends.sqlite3.retrying import RetryingCursor, RetryingDebugCursor
+from litefs_django.db.current_request import ViewTransaction
 from litefs_django.db.handed_out.schema_changes import DatabaseSchemaEditor
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import TYPE_CHECKING
 
-from litefs_django import current_request
-from litefs_django.side_effects import describe_call
+from litefs_django.db import current_request
+from litefs_django.db.side_effects import describe_call
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

@@ -13,8 +13,8 @@ from weakref import ref
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from litefs_django import current_request
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.error_handling import basic_error_code
 from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script

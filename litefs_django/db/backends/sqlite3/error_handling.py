@@ -13,9 +13,8 @@ from django.db.utils import DatabaseErrorWrapper, OperationalError
 from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
-from litefs_django import current_request
-from litefs_django.current_request import RequestState, StopReason
-from litefs_django.db import dying_threads
+from litefs_django.db import current_request, dying_threads
+from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')

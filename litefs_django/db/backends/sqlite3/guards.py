@@ -42,9 +42,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import proxy
 
-from litefs_django import current_request
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.error_handling import is_storage_error

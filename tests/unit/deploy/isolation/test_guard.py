@@ -31,7 +31,7 @@ WITHOUT_KERNEL = """
 def run(oracle: Oracle, code: str, isolation: Isolation | None) -> None:
     variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "TMPDIR": str(oracle.checkout.machine)}
     if isolation:
-        variables |= isolation.variables() | {"DJANGO_SETTINGS_MODULE": "trial"}
+        variables |= isolation.variables() | {"DJANGO_SETTINGS_MODULE": "isolated"}
     start = f"import django; django.setup(); from shop.ways import *; real = Path({str(oracle.outside)!r})\n"
     command = [sys.executable, "-c", start + dedent(code)]
     subprocess.run(command, cwd=oracle.checkout.path, env=os.environ | FORKED | variables, check=True)
@@ -49,7 +49,7 @@ def test_each_way_has_an_effect_without_isolation(oracle: Oracle) -> None:
 @pytest.mark.parametrize("has_services", [False, True])
 def test_without_the_kernel(oracle: Oracle, tmp_path: Path, has_services: bool) -> None:
     """As on macOS. Only the ways that get a stand-in succeed."""
-    oracle.checkout.add({"trial.py": WITHOUT_KERNEL + SETTINGS})
+    oracle.checkout.add({"isolated.py": WITHOUT_KERNEL + SETTINGS})
     names = [*ways.FILES, *ways.FILES_OF_DJANGO, *ways.SERVICES_OF_DJANGO]
     if not has_services:
         names += [*ways.NETWORK, "program", "shell"]
@@ -61,13 +61,13 @@ def test_without_the_kernel(oracle: Oracle, tmp_path: Path, has_services: bool) 
         assert passed == {{"linked_file", "log", "sqlite", "sqlite_uri", "mail"}}, passed
     """
     with oracle.unchanged():
-        run(oracle, code, Isolation(tmp_path / "trial", has_services=has_services))
+        run(oracle, code, Isolation(tmp_path / "isolated", has_services=has_services))
 
 
 def test_fixed_paths_in_tmp(oracle: Oracle, tmp_path: Path) -> None:
     """A view leaves files for a worker, in a directory that runserver has created."""
-    oracle.checkout.add({"trial.py": SETTINGS})
-    isolation = Isolation(tmp_path / "trial", has_services=True, has_own_tmp=True)
+    oracle.checkout.add({"isolated.py": SETTINGS})
+    isolation = Isolation(tmp_path / "isolated", has_services=True, has_own_tmp=True)
     with TemporaryDirectory(dir="/tmp") as directory:
         Path(directory, "report").write_text("real")
         before = snapshot(Path(directory))
@@ -112,7 +112,7 @@ def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
         LOGGING = dict(version=1, handlers=handlers, root=dict(handlers=list(handlers)))
         FILE_UPLOAD_TEMP_DIR = real
     """
-    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": settings})
+    oracle.checkout.add({"isolated.py": SETTINGS, "shop/settings.py": settings})
     code = """
         import asyncio, multiprocessing, django.core.files.uploadedfile as uploads
         logging.error("logged")
@@ -130,7 +130,7 @@ def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
         with closing(sqlite3.connect(real / "sqlite/db")) as queue:
             assert queue.execute("SELECT * FROM task").fetchall() == [(1,)]
     """
-    isolation = Isolation(tmp_path / "trial")
+    isolation = Isolation(tmp_path / "isolated")
     with oracle.unchanged():
         run(oracle, code, isolation)
     assert Path(isolation.stand_in(f"{oracle.outside}/var/log/a")).read_text() == "logged\n"
@@ -150,14 +150,14 @@ def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
 def test_harmless_calls_at_the_start(tmp_path: Path, code: str) -> None:
     script = tmp_path / "script.py"
     script.write_text(code)
-    isolation = Isolation(tmp_path / "trial")
+    isolation = Isolation(tmp_path / "isolated")
     variables = os.environ | {"SQLITE_TMPDIR": str(tmp_path)} | isolation.variables()
     subprocess.run([*ISOLATED_PYTHON, script], env=variables, check=True)
     assert isolation.refusals() == []
 
 
 def test_a_signal_to_a_real_process(oracle: Oracle, tmp_path: Path) -> None:
-    oracle.checkout.add({"trial.py": SETTINGS})
+    oracle.checkout.add({"isolated.py": SETTINGS})
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as worker:
         code = f"""
             import contextlib, signal
@@ -167,12 +167,12 @@ def test_a_signal_to_a_real_process(oracle: Oracle, tmp_path: Path) -> None:
                 with contextlib.suppress(PermissionError):
                     send({worker.pid}, signal.SIGTERM)
         """
-        run(oracle, code, Isolation(tmp_path / "trial"))
+        run(oracle, code, Isolation(tmp_path / "isolated"))
     assert worker.returncode == 0
 
 
 def test_a_large_database_on_a_local_node(oracle: Oracle, tmp_path: Path) -> None:
-    oracle.checkout.add({"trial.py": SETTINGS})
+    oracle.checkout.add({"isolated.py": SETTINGS})
     code = """
         from litefs_django.deploy.isolation import stand_ins
         stand_ins.MAX_SIZE = 1
@@ -180,36 +180,36 @@ def test_a_large_database_on_a_local_node(oracle: Oracle, tmp_path: Path) -> Non
             queue.executescript("INSERT INTO task VALUES (1)")
     """
     with oracle.unchanged():
-        run(oracle, code, Isolation(tmp_path / "trial", has_services=True))
+        run(oracle, code, Isolation(tmp_path / "isolated", has_services=True))
 
 
 def test_a_connection_of_the_settings_ends_with_them(oracle: Oracle, tmp_path: Path) -> None:
     settings = f"import socket\nqueue = socket.create_connection(('127.0.0.1', {oracle.port}))\nqueue.send(b'early')"
-    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": settings})
+    oracle.checkout.add({"isolated.py": SETTINGS, "shop/settings.py": settings})
     code = """
         import contextlib, shop.settings
         with contextlib.suppress(OSError):
             shop.settings.queue.send(b"late")
     """
-    run(oracle, code, Isolation(tmp_path / "trial", has_online_settings=True))
+    run(oracle, code, Isolation(tmp_path / "isolated", has_online_settings=True))
     with oracle.sockets[0].accept()[0] as connection:
         assert connection.recv(100) == b"early"
 
 
 def test_a_database_server(oracle: Oracle, tmp_path: Path) -> None:
-    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": 'DATABASES["old"] = {}'})
+    oracle.checkout.add({"isolated.py": SETTINGS, "shop/settings.py": 'DATABASES["old"] = {}'})
     code = """
         import contextlib
         with contextlib.suppress(PermissionError):
             django.db.connections["old"].connect()
     """
-    isolation = Isolation(tmp_path / "trial")
+    isolation = Isolation(tmp_path / "isolated")
     run(oracle, code, isolation)
     assert [each.reason for each in isolation.refusals()] == ['it needs the database server of DATABASES["old"]']
 
 
 def test_storages_that_the_local_nodes_may_use(oracle: Oracle, tmp_path: Path) -> None:
-    oracle.checkout.add({"trial.py": SETTINGS})
+    oracle.checkout.add({"isolated.py": SETTINGS})
     code = """
         class Remote(Storage):
             def _open(self, name, mode):
@@ -220,4 +220,4 @@ def test_storages_that_the_local_nodes_may_use(oracle: Oracle, tmp_path: Path) -
         storage = OnDisk(tempfile.mkdtemp())
         storage.delete(storage.save("a", ContentFile(b"")))
     """
-    run(oracle, code, Isolation(tmp_path / "trial", has_services=True))
+    run(oracle, code, Isolation(tmp_path / "isolated", has_services=True))

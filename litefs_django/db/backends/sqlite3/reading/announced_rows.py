@@ -11,9 +11,9 @@ import time
 
 from asgiref.sync import SyncToAsync
 
-from litefs_django import current_request
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
 

@@ -10,10 +10,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
-from litefs_django import current_request, metrics
+from litefs_django import metrics
 from litefs_django._litefs.databases.transaction_files import follow_files, has_file
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 
-from litefs_django import current_request, metrics
+from litefs_django import metrics
 from litefs_django._litefs.synchronous.received_file import State
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import (
     StandbyMissing,

@@ -9,13 +9,13 @@ import time
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from litefs_django.current_request import Marker
 from litefs_django.db.backends.sqlite3.connection_state import Counters
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing import request_ids
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit, Requests
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
+from litefs_django.db.current_request import Marker
 from litefs_django.exceptions import NotPrimaryError
 
 _SLOW = 0.1  # seconds after which a statement is interrupted, because the others wait for it

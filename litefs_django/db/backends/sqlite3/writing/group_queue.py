@@ -14,9 +14,10 @@ from decimal import Decimal
 from functools import partial
 from typing import Any
 
-from litefs_django import current_request, metrics
+from litefs_django import metrics
 from litefs_django._litefs.system.file_lock import GIVE_UP_INTERVAL
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup, start_thread
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result

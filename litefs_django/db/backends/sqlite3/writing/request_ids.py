@@ -15,13 +15,13 @@ from typing import Any, TypeVar
 
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
-from litefs_django.current_request import Marker, RequestState
 from litefs_django.db.backends.sqlite3.connection_state import Counters
 from litefs_django.db.backends.sqlite3.error_handling import is_cache_write, written_table
 from litefs_django.db.backends.sqlite3.introspection import REQUESTS_TABLE
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
+from litefs_django.db.current_request import Marker, RequestState
 
 T = TypeVar("T")
 

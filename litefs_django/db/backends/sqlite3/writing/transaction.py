@@ -25,8 +25,8 @@ from functools import partial
 from traceback import walk_stack
 from typing import TypeVar
 
-from litefs_django import current_request
 from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker

@@ -1,3 +1,5 @@
+"""Waiting for a state that no event announces."""
+
 from __future__ import annotations
 
 import time

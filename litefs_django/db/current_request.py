@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.utils import OperationalError
 
 from litefs_django import conf
+from litefs_django.db.side_effects import SideEffects
 from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest, NotPrimaryError
-from litefs_django.side_effects import SideEffects
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

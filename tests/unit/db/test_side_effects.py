@@ -9,7 +9,7 @@ from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 from django.utils.functional import SimpleLazyObject
 
-from litefs_django.side_effects import MAX_EFFECTS, SideEffects, describe_call
+from litefs_django.db.side_effects import MAX_EFFECTS, SideEffects, describe_call
 
 
 def hooks(value: object) -> list[Callable[[], object]]:
