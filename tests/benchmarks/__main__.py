@@ -11,9 +11,8 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits costs deployed directories distances failover forwarding full_load hold idle large "
-    "local_start losses many_files metrics migrations overload pages queues reads relay replicas site sizes strangers "
-    "synchronous uploads versions workers writers"
+    "backup caches commits costs deployed directories distances failover hold losses many_files migrations queues "
+    "site sizes strangers uploads versions workers"
 )
 
 

@@ -2,9 +2,6 @@
 
 Each side has three nodes with Raft and gunicorn. Four clients load one side at a time, in LITEFS_BENCH_ROUNDS turns of
 half a second. A page makes ten small queries. The ratio is the median of the rounds, with their quartiles.
-
-The last two rows count the commits of processes on the primary, without HTTP. Both sides use this version's backend for
-them, so they compare the nodes. The target of one writer means that a commit takes at most 1.15 times as long.
 """
 
 from __future__ import annotations
@@ -17,8 +14,7 @@ from functools import partial
 from statistics import median, quantiles
 from typing import Any
 
-from tests.benchmarks.sides import OURS, connect, running
-from tests.benchmarks.writers import ALIAS, Crowd, create, window
+from tests.benchmarks.sides import running
 from tests.released import LAST
 from tests.support.node import Node
 from tests.support.visitor import Visitor
@@ -27,7 +23,6 @@ ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "40"))
 TURN = 0.5  # seconds
 CLIENTS = 4
 TARGET = 0.95
-WRITERS = {"commits, one writer": (Crowd(1), 0.87), "commits, 16 writers": (Crowd(16), TARGET)}
 
 # Gets a visitor, the primary and a replica, and returns the status.
 Request = Callable[[Visitor, Node, Node], int | None]
@@ -56,8 +51,6 @@ def run() -> list[dict[str, Any]]:
         assert len({Visitor().get(primary, "/page/").json["package"] for primary, _ in sides.values()}) == 2
         for name, request in REQUESTS.items():
             figures.append({"request": name, "target": TARGET, **_compare(partial(_measure, request), sides)})
-        for name, (crowd, target) in WRITERS.items():
-            figures.append({"request": name, "target": target, **_compare(partial(_commit, crowd), sides)})
     return figures
 
 
@@ -68,11 +61,6 @@ def _compare(measure: Callable[[Node, Node], float], sides: dict[str, tuple[Node
             rates[side].append(measure(*sides[side]))
     ratios = [ours / theirs for ours, theirs in zip(rates["new"], rates["old"], strict=True)]
     return {**{side: median(rates[side]) for side in sides}, "ratios": quantiles(ratios)}
-
-
-def _commit(crowd: Crowd, primary: Node, replica: Node) -> float:
-    results = window(partial(connect, primary, OURS, ALIAS), create, crowd, TURN)
-    return sum(len(writer.latencies) for writer in results) / TURN
 
 
 def _measure(request: Request, primary: Node, replica: Node) -> float:

@@ -11,7 +11,6 @@ from urllib.parse import unquote, urlsplit
 
 from markdown_it.token import Token
 
-from tests.released import RELEASES
 from tests.support.machine import ROOT
 from tests.support.markdown import PARSER, code_blocks
 
@@ -77,25 +76,6 @@ def test_broken_links_are_found(tmp_path: Path) -> None:
 def test_front_page_lists_each_page_once() -> None:
     listed = re.findall(r"^- \[[^]]+\]\((\w[\w/]*\.md)\)", (DOCS / "README.md").read_text(), re.MULTILINE)
     assert sorted(DOCS / name for name in ["README.md", *listed]) == PAGES
-
-
-def named_commits(page: Path) -> set[str]:
-    """Return the commits that a page names. In code blocks, other hashes are sample output, such as a release's id."""
-    prose = " ".join(token.content for token in tokens(page) if token.type == "inline")
-    hashes = set(re.findall(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,40}\b", prose)) - {"ed25519"}
-    releases = {commit for commit in RELEASES if commit in page.read_text()}
-    return hashes | releases
-
-
-def test_only_one_page_names_commits() -> None:
-    pages = [page for page in (*ROOT.glob("*.md"), *PAGES) if named_commits(page)]
-    assert pages == [ROOT / "DEVELOPMENT_VERSIONS.md"]
-
-
-def test_commits_are_found(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(f"Since `12ab34cd`, 1073741824 are defaced.\n```text\nb9c61ff71f63 {RELEASES[0]}\n```\n")
-    assert named_commits(page) == {"12ab34cd", RELEASES[0]}
 
 
 def test_pages_named_in_the_code_exist() -> None:

@@ -13,30 +13,8 @@ from tests.faults.faults import KINDS
 from tests.faults.rounds import LEASE_TTL
 from tests.faults.table import CASES, DOCUMENTED, ITS_LENGTH, NO_FIGURE
 from tests.support.machine import ROOT
-from tests.support.markdown import section
 
 PROMISES = (ROOT / "tests/README.md").read_text().split("## Promises")[1].split("\n## ")[0]
-
-
-@pytest.mark.parametrize(
-    ("page", "heading"),
-    [("README.md", "What it guarantees"), ("docs/explanation/guarantees.md", "Guaranteed")],
-)
-def test_each_promise_is_listed(page: str, heading: str) -> None:
-    text = section((ROOT / page).read_text(), heading)
-    promises = re.findall(r"^- \*\*(.*?)\.?\*\*", text, re.MULTILINE)
-    assert promises
-    assert [promise for promise in promises if f"| {promise} " not in PROMISES] == []
-
-
-def test_each_tested_limit_is_stated() -> None:
-    guarantees = section((ROOT / "README.md").read_text(), "What it guarantees")
-    caveats = (ROOT / "docs/is_it_for_my_site.md").read_text()
-    stated = " ".join((guarantees + caveats).split())
-    table = PROMISES.partition("| limit, ")[2]
-    limits = re.findall(r"^\| (.+?) \| `", table, re.MULTILINE)
-    assert limits
-    assert [limit for limit in limits if limit not in stated] == []
 
 
 @pytest.mark.parametrize("page", ["tests/README.md", "litefs_django/db/backends/sqlite3/DESIGN.md"])

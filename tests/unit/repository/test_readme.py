@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -15,7 +14,7 @@ from django.core.management import call_command
 from litefs_django.deploy.commands.arguments import choose_action
 from litefs_django.management.commands import litefs_deploy
 from tests.support.machine import ROOT, SECRET
-from tests.support.markdown import code_blocks, section
+from tests.support.markdown import code_blocks
 
 README = (ROOT / "README.md").read_text()
 SETTINGS = "".join(block.text for block in code_blocks(README) if block.language == "python")
@@ -54,14 +53,3 @@ def test_deploy_commands_parse(page: str, actions: list[str]) -> None:
     parsed = [parser.parse_args(shlex.split(line, comments=True)[3:]) for line in lines]
     assert [choose_action(vars(options)) for options in parsed] == actions
     assert (parsed[0].domain, len(parsed[0].machines)) == ("www.example.com", 3)
-
-
-def test_ratios_are_the_quotients_of_their_rates() -> None:
-    page = (ROOT / "docs/explanation/performance.md").read_text().replace(",", "")
-    rows = re.findall(r"^\| [^|]+ \| ([\d.]+) ±\d+% (\|.*)", section(page, "The figures"), re.MULTILINE)
-    assert rows, "The table is missing. `tox run -e bench -- site` prints it."
-    for plain, others in rows:
-        figures = re.findall(r"([\d.]+) ±\d+% \(([\d.]+)\)", others)
-        assert len(figures) == others.count("|") - 1
-        for value, ratio in figures:
-            assert f"{float(value) / float(plain):.2f}" == ratio

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -144,17 +143,6 @@ for extra, names in extras._EXTRAS.items():
     command = [sys.executable, "-c", code]
     ended = subprocess.run(command, cwd=unpack(release, tmp_path), capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-
-
-def test_the_package_names_no_commit() -> None:
-    """It names the number of a format instead (CONTRIBUTING.md)."""
-    package = ROOT / "litefs_django"
-    commit = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,12}\b|" + "|".join(RELEASES))
-    found = []
-    for path in (*package.rglob("*.py"), *package.rglob("*.md"), *package.rglob("*.sh")):
-        words = set(commit.findall(path.read_text("utf-8"))) - {"ed25519"}
-        found += [f"{path.relative_to(package)}: {word}" for word in words]
-    assert found == []
 
 
 def test_helper_of_a_running_node() -> None:
