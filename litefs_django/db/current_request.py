@@ -10,9 +10,10 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from django.db.utils import OperationalError
 
@@ -52,35 +53,52 @@ class Marker(NamedTuple):
 _writing_views: set[tuple[str | None, str]] = set()
 
 
+@dataclass(eq=False, repr=False)
 class RequestState:
-    """One request, which can still be forwarded to the primary or run again.
+    """One attempt to run a request, which can still be forwarded to the primary or run again."""
 
-    `request` is None in a receiver of request_started or request_finished. `skips_optional_writes` is True if no
-    primary responds: a read must not fail because a cache entry or a log record cannot be stored.
-    """
+    # None in a receiver of request_started or request_finished.
+    request: HttpRequest | None
+    _: KW_ONLY
 
-    def __init__(self, request: HttpRequest | None, *, skips_optional_writes: bool) -> None:
+    # The conditions of the attempt, which the middleware sets.
+
+    # True if the view is expected to write.
+    is_write: bool = False
+    # True if the response must wait until the standby has what the view has read.
+    may_answer_saved: bool = False
+    # False if each write stops the request, also on the primary.
+    may_write: bool = True
+    # True if this replica had received transactions when the view began, but had not applied them.
+    is_behind: bool = False
+    # True if no primary responds: a read must not fail because a cache entry or a log record cannot be stored.
+    skips_optional_writes: bool = False
+    # True if a former primary has got the request, and has not responded. It must not write again.
+    may_have_run: bool = False
+    # The id that the commits of a forwarded request store (forwarding/repeating.py), or "".
+    id: str = ""
+    # True if a former primary has got the request, and has saved nothing.
+    is_repeated: bool = False
+    # True for the call of a function with @runs_on_primary, which has no view.
+    is_call: bool = False
+    # The hooks and mails of this attempt and the earlier ones.
+    side_effects: SideEffects = field(default_factory=SideEffects)
+    # True if the view stops before a hook or a mail, because another attempt does not share `side_effects`.
+    defers_side_effects: bool = False
+    # Returns True once it is certain that a later write will stop this attempt.
+    expects_stop: Callable[[], bool] | None = None
+    # True in a receiver of request_finished, if a stop would drop its write.
+    is_finished: bool = False
+
+    def __post_init__(self) -> None:
+        """Begin the record of what the attempt does."""
+        if self.request is None:
+            # A receiver has no method or view that could show that it only reads.
+            self.is_write = self.may_answer_saved = True
         # False after the view. A task that the view has started may still have this state in its context.
         self.is_open = True
-        self.request = request
-        self.is_write = request is None
-        # True if the response must wait until the standby has what the view has read.
-        self.may_answer_saved = self.is_write
-        # False if each write stops the request, also on the primary.
-        self.may_write = True
-        # True if this replica had received transactions when the view began, but had not applied them.
-        self.is_behind = False
-        self.skips_optional_writes = skips_optional_writes
-        # True if a former primary has got the request, and has not responded. It must not write again.
-        self.may_have_run = False
-        # The id that the commits of a forwarded request store (forwarding/repeating.py), or "".
-        self.id = ""
-        # True if a former primary has got the request, and has saved nothing.
-        self.is_repeated = False
         # False once a function with @never_repeat has begun.
         self.may_repeat = True
-        # True for the call of a function with @runs_on_primary, which has no view.
-        self.is_call = False
         # True while the view of a request with an id runs.
         self.is_in_view = False
         # Identifies the receiver of request_started that runs now, or is "".
@@ -105,23 +123,29 @@ class RequestState:
         self.cache_changes: dict[tuple[int, str], Any] = {}
         # The cache changes of finished hooks. A stop does not undo them, because the next attempt skips these hooks.
         self.cache_changes_of_hooks: list[Any] = []
+        # Removes the request from those that a planned change of the primary waits for.
         self.on_end: Callable[[], None] | None = None
-        self.side_effects = SideEffects()
-        # True if the view stops before a hook or a mail, because another attempt does not share `side_effects`.
-        self.defers_side_effects = False
-        # Returns True once it is certain that a later write will stop this attempt.
-        self.expects_stop: Callable[[], bool] | None = None
-        # True in a receiver of request_finished, if a stop would drop its write.
-        self.is_finished = False
+
+    @contextmanager
+    def as_current(self) -> Iterator[Self]:
+        """Let `get` return this state in the block, which is the whole attempt."""
+        token = _current.set(self)
+        _had_request.set(True)
+        try:
+            yield self
+        finally:
+            self.is_open = False
+            _current.reset(token)
+            if self.on_end is not None:
+                self.on_end()
 
     def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
         if self.stopped_by is None:
             self.stopped_by = error
             self.reason = reason
-            if reason is StopReason.STALE_SNAPSHOT or (
-                reason is StopReason.NODE and isinstance(error, NotPrimaryError)
-            ):
+            is_write_on_replica = reason is StopReason.NODE and isinstance(error, NotPrimaryError)
+            if is_write_on_replica or reason is StopReason.STALE_SNAPSHOT:
                 self._remember_writing_view()
         return ForwardRequest(error)
 
@@ -217,20 +241,6 @@ def get_forwardable() -> RequestState | None:
 
 
 @contextmanager
-def track_request(request: HttpRequest | None, *, skips_optional_writes: bool) -> Iterator[RequestState]:
-    state = RequestState(request, skips_optional_writes=skips_optional_writes)
-    token = _current.set(state)
-    _had_request.set(True)
-    try:
-        yield state
-    finally:
-        state.is_open = False
-        _current.reset(token)
-        if state.on_end is not None:
-            state.on_end()
-
-
-@contextmanager
 def suspended() -> Iterator[None]:
     """Run the block as if outside of the request. Its writes neither stop the request nor prevent a restart."""
     token = _current.set(None)
@@ -257,14 +267,17 @@ def run_without_forwarding(work: Callable[[], object]) -> None:
     context.run(work)
 
 
-def raise_if_forwarding() -> None:
-    """Raise ForwardRequest again if it has ended the view: other middleware may write after that."""
+def raise_if_stopped(*, before_write: bool) -> None:
+    """Raise ForwardRequest again if it has ended the view: other code may have caught it, and may go on to write.
+
+    Before a write, also stop a request that must not write on this node.
+    """
     state = get()
     if state is None:
         return
     if state.stopped_by is not None:
         raise ForwardRequest(state.stopped_by)
-    if not state.may_write:
+    if before_write and not state.may_write:
         raise state.stop(OperationalError("Only the node that runs the view may write."), StopReason.NODE)
 
 
@@ -281,7 +294,7 @@ def forbid_repeat() -> None:
     state = get()
     if state is None:
         return
-    raise_if_forwarding()
+    raise_if_stopped(before_write=True)
     state.may_repeat = False
     if state.is_repeated or state.may_have_run:
         error = OperationalError("A former primary may have run this function with @never_repeat.")

@@ -56,7 +56,7 @@ from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.original_request import OriginalRequest, keep_original
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.sending import Forwarder
-from litefs_django.forwarding.view_attempt import Attempt, run_view
+from litefs_django.forwarding.view_attempt import run_view
 from litefs_django.forwarding.waiting import Wait, find_limit
 from litefs_django.monitoring.endpoints import find_endpoint
 
@@ -274,8 +274,8 @@ class _Flow:
         while True:
             began = time.monotonic()
             lag = yield from _find_lag()
-            attempt = yield from self._next_attempt(lag)
-            response, state = yield from run_view(self.request, self.wait, attempt, self.original.delivery)
+            state = yield from self._next_attempt(lag)
+            response = yield from run_view(state, self.wait, self.original.delivery)
             self._remember_view(state, began)
             if response is not None:
                 self.has_run_only_here = not state.may_have_run
@@ -299,7 +299,7 @@ class _Flow:
                 return response
             self.request = self.original.copy()
 
-    def _next_attempt(self, lag: float) -> Steps[Attempt]:
+    def _next_attempt(self, lag: float) -> Steps[RequestState]:
         # Without the id, this attempt cannot tell what a silent primary has done: writes, hooks or mails.
         may_have_run = self.may_have_run_before and self.original.delivery is None
         defers_side_effects = may_have_run
@@ -309,7 +309,8 @@ class _Flow:
         # A forwarded GET may only read here, because a duplicate request has already made its write.
         is_forwarded_for_write = self.was_forwarded and not self.original.is_long_read
         is_repeated = self.may_have_run_before and self.original.delivery is not None
-        return Attempt(
+        return RequestState(
+            self.request,
             is_write=self.is_write,
             may_answer_saved=self.is_write or is_forwarded_for_write or is_repeated,
             may_have_run=may_have_run,

@@ -61,7 +61,7 @@ def _track_procedures(callproc: Callable[..., T]) -> Callable[..., T]:
 
 
 def _write(connection: BaseDatabaseWrapper, execute: Callable[[], T], *, many: bool = False) -> T:
-    current_request.raise_if_forwarding()
+    current_request.raise_if_stopped(before_write=True)
     try:
         result = execute()
     except BaseException:

@@ -33,30 +33,27 @@ def convert_forward_requests() -> None:
 
 @cache
 def stop_outer_views() -> None:
-    """If ForwardRequest stops an inner request, stop the view that has built it, too: it must not use the 503."""
+    """If ForwardRequest stops an inner request, stop the view that has built it, too: it must not use the 503.
+
+    The visitor's own request is not affected, because it is no longer current once it has left the middleware.
+    """
     get_response = base.BaseHandler.get_response
     get_response_async = base.BaseHandler.get_response_async
 
     @wraps(get_response)
     def get_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
         response = get_response(handler, request)
-        _raise_if_stopped()
+        current_request.raise_if_stopped(before_write=False)
         return response
 
     @wraps(get_response_async)
     async def aget_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
         response = await get_response_async(handler, request)
-        _raise_if_stopped()
+        current_request.raise_if_stopped(before_write=False)
         return response
 
     base.BaseHandler.get_response = get_or_stop  # type: ignore[assignment,method-assign]
     base.BaseHandler.get_response_async = aget_or_stop  # type: ignore[assignment,method-assign]
-
-
-def _raise_if_stopped() -> None:
-    state = current_request.get()  # None once the visitor's own request has left the middleware
-    if state is not None and state.stopped_by is not None:
-        raise ForwardRequest(state.stopped_by)
 
 
 def is_forward_request(error: BaseException) -> bool:

@@ -24,14 +24,14 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.db import write_detection
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
-from litefs_django.db.side_effects import SideEffects
+from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes, receivers, sent_mail
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.flow_runner import StepMiddleware
 from litefs_django.forwarding.original_request import keep_original
-from litefs_django.forwarding.view_attempt import Attempt, run_view
+from litefs_django.forwarding.view_attempt import run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
 
@@ -66,10 +66,10 @@ class ReadOnlyMiddleware(StepMiddleware):
         has_own_writes = yield from _has_own_writes(request)
         if not has_own_writes:
             return _must_wait(request)
+        # The site's own server would repeat the request without knowing what has been done here.
+        state = RequestState(request, skips_optional_writes=True, defers_side_effects=True)
         try:
-            # The site's own server would repeat the request without knowing what has been done here.
-            attempt = Attempt(skips_optional_writes=True, defers_side_effects=True, side_effects=SideEffects())
-            response, state = yield from run_view(request, Wait(0, None), attempt)
+            response = yield from run_view(state, Wait(0, None))
         except Abort as abort:
             return abort.page.response(request)
         if response is not None:

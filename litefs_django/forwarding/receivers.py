@@ -87,11 +87,11 @@ async def _acall_all(guard: Guard, receivers: list[Receiver], /, **arguments: An
 
 
 @contextmanager
-def _until_stopped(*, may_write: bool) -> Iterator[RequestState]:
-    with current_request.track_request(None, skips_optional_writes=True) as state:
-        state.may_write = may_write
+def _until_stopped(state: RequestState) -> Iterator[None]:
+    """Run the block with this state. If the backend stops it, only `state.stopped_by` shows that."""
+    with state.as_current():
         try:
-            yield state
+            yield
         except BaseException as error:
             if not is_forward_request(error):
                 raise
@@ -107,8 +107,9 @@ def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool
     if name in _writing:
         yield False
     else:
-        with _until_stopped(may_write=not _claims_to_be_forwarded(variables)) as state:
-            state.defers_side_effects = True
+        may_write = not _claims_to_be_forwarded(variables)
+        state = RequestState(None, may_write=may_write, skips_optional_writes=True, defers_side_effects=True)
+        with _until_stopped(state):
             yield True
         if state.stopped_by is None and not state.has_written:
             return
@@ -170,9 +171,9 @@ def watch(response: HttpResponseBase, request: HttpRequest | None, *, may_write:
 def _guard_finish(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool]:
     # After a forwarded request, the same receiver writes on the primary.
     request, may_write = _finished.get()
-    with _until_stopped(may_write=may_write) as state:
-        state.defers_side_effects = not may_write
-        state.is_finished = may_write and request is not None
+    state = RequestState(None, may_write=may_write, skips_optional_writes=True, defers_side_effects=not may_write)
+    state.is_finished = may_write and request is not None
+    with _until_stopped(state):
         try:
             yield True
         except Exception as error:

@@ -7,20 +7,16 @@ record counts, because other code may catch the exception.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 
 from django.db import connections
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
 from litefs_django.db.current_request import Marker, RequestState, StopReason
-from litefs_django.db.side_effects import SideEffects
 from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest
 from litefs_django.forwarding import cache_changes, error_pages, function_calls, log, receivers
 from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
@@ -33,34 +29,19 @@ from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
 
 
-@dataclass(kw_only=True)
-class Attempt:
-    """The conditions of one run of the view. RequestState explains them."""
+def run_view(state: RequestState, wait: Wait, delivery: Delivery | None = None) -> Steps[HttpResponseBase | None]:
+    """Return the project's response. Record in `state` what the request does to the databases.
 
-    is_write: bool = False
-    may_answer_saved: bool = False
-    may_have_run: bool = False
-    defers_side_effects: bool = False
-    expects_stop: Callable[[], bool] | None = None
-    skips_optional_writes: bool = False
-    is_behind: bool = False
-    side_effects: SideEffects
-
-
-def run_view(
-    request: HttpRequest, wait: Wait, attempt: Attempt, delivery: Delivery | None = None
-) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
-    """Return the project's response, and what the request did to the databases.
-
-    The response is None if this node could not execute a statement: the request then has to run on the primary, or
-    again on this node.
+    Return None if this node could not execute a statement: the request then has to run on the primary, or again on this
+    node.
     """
-    attempt.side_effects.begin_attempt()
-    with current_request.track_request(request, skips_optional_writes=attempt.skips_optional_writes) as state:
-        vars(state).update(vars(attempt))
-        if delivery is not None:
-            state.id = delivery.id
-            state.is_repeated = delivery.kind is not DeliveryKind.FIRST
+    request = state.request
+    assert request is not None
+    state.side_effects.begin_attempt()
+    if delivery is not None:
+        state.id = delivery.id
+        state.is_repeated = delivery.kind is not DeliveryKind.FIRST
+    with state.as_current():
         try:
             response = yield from _get_response(request, wait, state, delivery)
         finally:
@@ -72,13 +53,13 @@ def run_view(
         elif state.reads and state.stopped_by is None:
             yield from _wait_for_standby(request, response, state)
     if state.stopped_by is None:
-        return response, state
+        return response
 
     yield RunSync(_discard_connections)
     if state.cache_changes and not state.has_written:
         # The next attempt must not find a lock or a count that this one has left in a cache.
         yield RunSync(partial(cache_changes.undo, state))
-    return None, state
+    return None
 
 
 def _report_unknown_commit(response: HttpResponseBase, state: RequestState, error: CommitOutcomeUnknown) -> Steps[None]:

@@ -46,9 +46,9 @@ class _Attempts:
         self.stopped = None
         self._side_effects.begin_attempt()
         role = self._simulation.on_primary() if self.is_forwarded else nullcontext()
-        with role, current_request.track_request(self._request, skips_optional_writes=False) as state:
-            state.side_effects = self._side_effects
-            state.defers_side_effects = not self.is_forwarded and not _nodes_forward()
+        defers = not self.is_forwarded and not _nodes_forward()
+        state = RequestState(self._request, side_effects=self._side_effects, defers_side_effects=defers)
+        with role, state.as_current():
             try:
                 yield
             except BaseException as error:

@@ -16,10 +16,10 @@ from django.db import IntegrityError, transaction
 from litefs_django import metrics
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.system import file_lock
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
+from litefs_django.db.current_request import RequestState
 from litefs_django.monitoring import query_metrics  # noqa: F401  # its receiver and its wrapper are interrupted, too
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
@@ -236,7 +236,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
         counters.waits.clear()
         with (
             counters.other_writer() if work is after_waiting else nullcontext(),
-            current_request.track_request(None, skips_optional_writes=False) as request,
+            RequestState(None).as_current() as request,
         ):
             request.id = request_ids.new_id() if work is forwarded else ""
             has_returned = interrupter.run(lambda: work(counters))

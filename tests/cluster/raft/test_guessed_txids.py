@@ -21,7 +21,7 @@ from litefs_django._litefs.system.futex import Futexes
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
-from litefs_django.db.current_request import track_request
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import read_your_writes
 from litefs_django.forwarding.flow_runner import run_steps
 from tests.support.cluster import Cluster
@@ -39,7 +39,7 @@ class Reader:
     def __init__(self, cluster: Cluster, connection: DatabaseWrapper, directory: Path) -> None:
         file = connection.database_file
         self.connection = connection
-        with track_request(None, skips_optional_writes=False) as self.request:
+        with RequestState(None).as_current() as self.request:
             connection.cursor().execute(INSERT)
         with closing(sqlite3.connect(file.path, isolation_level=None)) as other:
             other.execute(INSERT)

@@ -12,7 +12,7 @@ from django.http import HttpRequest
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
-from litefs_django.db.current_request import track_request
+from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.fixtures import StartPython
@@ -88,7 +88,7 @@ def test_reads_on_a_former_primary(pair: Cluster, is_write: bool) -> None:
     """A GET request may have written to another database. Only a write request can have begun on the primary."""
     replica = pair.replica
     request = None if is_write else HttpRequest()
-    with closing(open_connection(replica)) as connection, track_request(request, skips_optional_writes=False) as state:
+    with closing(open_connection(replica)) as connection, RequestState(request).as_current() as state:
         state.has_written = True
         connection.cursor().execute("SELECT 1")
         assert bool(state.reads) is is_write

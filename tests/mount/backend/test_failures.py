@@ -26,6 +26,7 @@ from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, w
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
+from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
@@ -96,14 +97,14 @@ def test_a_request_that_cannot_record_its_write_keeps_no_lock(
 ) -> None:
     """The error stands for a process without free descriptors."""
     monkeypatch.setattr(current_request.RequestState, "record_write", Mock(side_effect=OSError))
-    with current_request.track_request(None, skips_optional_writes=False), pytest.raises(OSError):  # noqa: PT011
+    with RequestState(None).as_current(), pytest.raises(OSError):  # noqa: PT011
         connection.cursor().execute("UPDATE cluster_author SET name = name || 'a'")
     locks = connection.connection.transaction.locks
     assert (locks.has_writer_lock, locks.has_commit_lock) == (False, False)
 
 
 def test_a_parameter_that_cannot_be_bound_is_no_write(connection: DatabaseWrapper) -> None:
-    with current_request.track_request(None, skips_optional_writes=False) as state, pytest.raises(OverflowError):
+    with RequestState(None).as_current() as state, pytest.raises(OverflowError):
         connection.cursor().execute("UPDATE cluster_author SET name = %s", [2**70])
     assert not state.has_written
 

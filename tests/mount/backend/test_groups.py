@@ -20,10 +20,10 @@ from django.db.models import TextChoices
 
 from litefs_django import CommitOutcomeUnknown
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing import group_connection, group_queue, standby_wait
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
+from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import ForwardRequest
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables, run_python
@@ -97,7 +97,7 @@ def sql(text: str, *parameters: Any) -> Callable[[], object]:
 
 def in_request(states: list[Any], write: Callable[[], object]) -> Callable[[], None]:
     def view() -> None:
-        with current_request.track_request(None, skips_optional_writes=False) as state:
+        with RequestState(None).as_current() as state:
             states.append(state)
             write()
 
@@ -190,7 +190,7 @@ def test_each_request_knows_its_own_commit(groups: Groups) -> None:
 
 def test_a_request_that_may_have_run_writes_nothing(groups: Groups) -> None:
     groups.connect()
-    with current_request.track_request(None, skips_optional_writes=False) as state:
+    with RequestState(None).as_current() as state:
         state.may_have_run = True
         with pytest.raises(ForwardRequest):
             authors.create(name="a")

@@ -11,7 +11,7 @@ from django.http import HttpRequest
 
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.cursor import _warn_once
-from litefs_django.db.current_request import track_request
+from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import NotPrimaryError
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
@@ -192,7 +192,7 @@ def test_a_new_connection_does_not_wait_for_writers(
     with held(writer_lock(library), commit_lock(library)):
         assert authors(connection).count() == AUTHORS
     connection.close()
-    with received(WRITES["insert"]), track_request(HttpRequest(), skips_optional_writes=False) as state:
+    with received(WRITES["insert"]), RequestState(HttpRequest()).as_current() as state:
         assert authors(connection).count() == AUTHORS + 1
         assert not state.written
         assert not state.has_written

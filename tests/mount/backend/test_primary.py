@@ -19,10 +19,10 @@ from django.db.utils import DatabaseError
 from pytest_django import DjangoDbBlocker
 
 from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
+from litefs_django.db.current_request import RequestState
 from litefs_django.management.copying import open_plain_file
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
@@ -629,7 +629,7 @@ def test_rows_are_made_by_the_row_factory(connection: DatabaseWrapper) -> None:
 def test_a_row_that_cannot_be_converted_is_committed_with_the_guards(
     connection: DatabaseWrapper, column: str, error: type[Exception]
 ) -> None:
-    with current_request.track_request(None, skips_optional_writes=False) as request, connection.cursor() as cursor:
+    with RequestState(None).as_current() as request, connection.cursor() as cursor:
         with pytest.raises(error):
             cursor.execute(f"{RETURNING}, {column}")
         assert (request.has_written, names_elsewhere(connection)) == (True, {"r1", "r2", "r3"})

@@ -25,9 +25,9 @@ from django.db.models import F
 from django.db.utils import ConnectionHandler
 
 from litefs_django import metrics
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.writing import request_ids
+from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
 from tests.support.project.models import Author, Book
@@ -85,7 +85,7 @@ class Program:
         connection_created.connect(self.prepare)
         with closing(self.db), closing(sqlite3.connect(self.path, timeout=60)) as self.observer:
             for step in self.chance.choices(steps, [9, 6, 6, 3, 2, 1, 1], k=STEPS):
-                with current_request.track_request(None, skips_optional_writes=False) as request:
+                with RequestState(None).as_current() as request:
                     # Half of the threads run forwarded requests, whose commits store an id.
                     request.id = request_ids.new_id() if self.number % 2 else ""
                     self.attempt(step)

@@ -14,7 +14,6 @@ from django.db import IntegrityError, connections, transaction
 from django.test import RequestFactory
 
 from litefs_django import CommitOutcomeUnknown
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing import group_queue, request_ids
 from litefs_django.db.current_request import Marker, RequestState
 from litefs_django.management import copying
@@ -39,7 +38,7 @@ def database(pair: Cluster, django_connection: DjangoConnections) -> Iterator[An
 
 @contextmanager
 def forwarded(request_id: str, *, is_repeated: bool = False, is_in_view: bool = True) -> Iterator[RequestState]:
-    with current_request.track_request(RequestFactory().post("/"), skips_optional_writes=False) as state:
+    with RequestState(RequestFactory().post("/")).as_current() as state:
         state.is_in_view = is_in_view
         state.id = request_id
         state.is_repeated = is_repeated

@@ -12,6 +12,7 @@ from django.http import HttpRequest
 from django.urls import ResolverMatch
 
 from litefs_django.db import current_request
+from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
 from tests.support.locks import is_free, writer_lock
@@ -24,7 +25,7 @@ def test_writers_wait_for_the_whole_block(bare_cluster: Cluster, django_connecti
     with (
         closing(sqlite3.connect(bare_cluster.primary.database(), timeout=0)) as program,
         connection.execute_wrapper(lambda execute, sql, *more: execute(f"/* a */ {sql} /* b */", *more)),
-        current_request.track_request(HttpRequest(), skips_optional_writes=False),
+        RequestState(HttpRequest()).as_current(),
         transaction.atomic(connection.alias),
     ):
         assert not is_free(writer_lock(connection))
@@ -37,7 +38,7 @@ def test_the_hooks_of_a_write_are_never_skipped(bare_cluster: Cluster, django_co
     connection = django_connection(bare_cluster.primary)
     create_tables(connection)
     hook = Mock()
-    with current_request.track_request(HttpRequest(), skips_optional_writes=False) as state:
+    with RequestState(HttpRequest()).as_current() as state:
         for sql, calls in [("SELECT 1", 1), ("SELECT 1", 1), ("CREATE TABLE changed (x)", 2)]:
             state.side_effects.begin_attempt()
             with transaction.atomic(connection.alias), connection.cursor() as cursor:
@@ -54,7 +55,7 @@ def test_a_view_that_begins_on_a_stale_connection_can_start_again(
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     request = HttpRequest()
     request.resolver_match = ResolverMatch(print, (), {})
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with RequestState(request).as_current() as state:
         current_request.begin_view(connection.alias)
         connection.reopen()
     assert state.begun_without_lock == {connection.alias}
@@ -70,7 +71,7 @@ def test_a_view_that_cannot_start_again_follows_the_transaction_mode(
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     request = HttpRequest()
     request.resolver_match = ResolverMatch(print, (), {}, route="after a middleware")
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with RequestState(request).as_current() as state:
         state.has_written = True
         with transaction.atomic(connection.alias):
             assert is_free(writer_lock(connection)) == (mode is None)

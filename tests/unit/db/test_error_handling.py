@@ -8,7 +8,7 @@ import pytest
 
 from litefs_django._litefs.config.settings import Node
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
-from litefs_django.db.current_request import StopReason, track_request
+from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 
@@ -18,7 +18,7 @@ def test_write_is_forwarded_if_the_node_loses_its_role_after_the_transaction_got
     stale.sqlite_errorname = "SQLITE_BUSY_SNAPSHOT"
     error = NotPrimaryError("The node has just lost the primary role.", "default", Node(name="web1", address="a"), None)
     error.__cause__ = stale
-    with track_request(None, skips_optional_writes=False) as request:
+    with RequestState(None).as_current() as request:
         if is_read_only_view:
             request.begun_without_lock.add("default")
         with pytest.raises(ForwardRequest):

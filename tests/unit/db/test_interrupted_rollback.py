@@ -7,6 +7,7 @@ from typing import Any
 
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.current_request import RequestState
 from tests.support.interrupts import Interrupter
 
 
@@ -17,7 +18,7 @@ def test_later_requests_can_be_forwarded() -> None:
 
     def check() -> None:
         interrupter.run(connection._rollback)
-        with current_request.track_request(None, skips_optional_writes=False) as state:
+        with RequestState(None).as_current() as state:
             assert current_request.get_forwardable() is state, interrupter.place
 
     for _ in interrupter.points():

@@ -16,7 +16,6 @@ from django.http import HttpResponse
 from django.test import override_settings
 from hypothesis import HealthCheck, given, settings, strategies
 
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.current_request import RequestState
 from litefs_django.db.side_effects import SideEffects
@@ -50,7 +49,7 @@ def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BaseCache]
 
 @contextmanager
 def stopped_view() -> Iterator[RequestState]:
-    with current_request.track_request(None, skips_optional_writes=False) as state:
+    with RequestState(None).as_current() as state:
         yield state
     cache_changes.undo(state)
 
@@ -119,7 +118,7 @@ def test_lists_and_counts_that_other_requests_change_meanwhile(cache: BaseCache)
 
 @covers("cache.get_or_set", "cache.aget_or_set")
 def test_a_stale_view_leaves_its_counters_but_no_results(cache: BaseCache) -> None:
-    with current_request.track_request(None, skips_optional_writes=True) as state:
+    with RequestState(None, skips_optional_writes=True).as_current() as state:
         cache.get_or_set("authors", 1)
         async_to_sync(cache.aget_or_set)("books", 1)
         cache.add("visits", 1)
@@ -128,7 +127,7 @@ def test_a_stale_view_leaves_its_counters_but_no_results(cache: BaseCache) -> No
 
 
 def test_a_stale_view_leaves_no_results_of_its_hooks(cache: BaseCache) -> None:
-    with current_request.track_request(None, skips_optional_writes=True) as state:
+    with RequestState(None, skips_optional_writes=True).as_current() as state:
         run_once(lambda: cache.set("authors", ["old"]))()
     cache_changes.undo_stores(state)
     assert "authors" not in cache
@@ -140,7 +139,7 @@ def test_a_second_attempt_ends_with_the_entries_of_one_run(cache: BaseCache) -> 
     cache.set("visits", 0)
     for is_last in (False, True):
         effects.begin_attempt()
-        with current_request.track_request(None, skips_optional_writes=False) as state:
+        with RequestState(None).as_current() as state:
             state.side_effects = effects
             assert cache.add("lock", 1)
             run_once(lambda: cache.delete("lock"))()

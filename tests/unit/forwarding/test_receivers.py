@@ -15,7 +15,7 @@ from django.test import RequestFactory
 
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
-from litefs_django.db.current_request import StopReason
+from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.forwarding import receivers
 from litefs_django.forwarding.transport import close_resources
 
@@ -33,7 +33,7 @@ class Server:
         return request
 
     def run_here(self, request: HttpRequest) -> None:
-        with current_request.track_request(request, skips_optional_writes=False) as state:
+        with RequestState(request).as_current() as state:
             for name in receivers.have_written(request):
                 state.side_effects.add(name)
             state.side_effects.begin_attempt()
@@ -58,7 +58,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 
 def write(rows: list[str], row: str, **arguments: Any) -> None:
-    current_request.raise_if_forwarding()
+    current_request.raise_if_stopped(before_write=True)
     state = current_request.get()
     assert state is not None
     state.has_written = True

@@ -21,6 +21,7 @@ from django.utils.deprecation import MiddlewareMixin
 from litefs_django import conf, node
 from litefs_django._litefs import overload
 from litefs_django.db import current_request
+from litefs_django.db.current_request import RequestState
 from litefs_django.decorators import never_repeat
 from litefs_django.exceptions import ForwardRequest
 from litefs_django.forwarding import envelope, repeating, sending, signing
@@ -246,7 +247,7 @@ def test_never_repeat(monkeypatch: pytest.MonkeyPatch, is_primary: bool, is_repe
     monkeypatch.setattr(node, "is_primary", lambda: is_primary)
     request = RequestFactory().get("/")
     view: Any = never_repeat(lambda request: HttpResponse())
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with RequestState(request).as_current() as state:
         state.is_repeated = is_repeated
         if runs:
             view(request)
@@ -265,7 +266,7 @@ def test_only_the_view_saves_a_request(settings: Any, url: str, is_async: bool) 
     handler.load_middleware(is_async=is_async)
     get_response = async_to_sync(handler.get_response_async) if is_async else handler.get_response
     request = RequestFactory().post(url, saved=[])
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with RequestState(request).as_current() as state:
         state.id = "1"
         get_response(request)
     assert request.META["saved"] == [False, True, False]

@@ -16,7 +16,6 @@ from django.core.mail import EmailMessage
 from django.core.mail.backends import locmem
 from django.http import HttpRequest
 
-from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.current_request import RequestState
 from litefs_django.db.side_effects import SideEffects
@@ -31,7 +30,7 @@ def attempt(effects: SideEffects) -> Iterator[RequestState]:
     request._messages = CookieStorage(request)
     sent_mail.track()
     effects.begin_attempt()
-    with current_request.track_request(request, skips_optional_writes=False) as state:
+    with RequestState(request).as_current() as state:
         state.side_effects = effects
         yield state
 

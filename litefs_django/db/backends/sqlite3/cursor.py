@@ -345,7 +345,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
 
         def write(has_other_writers: bool) -> None:
             if has_other_writers and is_portable(parameters) and not current_request.may_have_run():
-                current_request.raise_if_forwarding()
+                current_request.raise_if_stopped(before_write=True)
                 result = queue.run(Statement(sql, parameters, connection.database_file.alias), locks.timeout)
                 if result is not None:
                     self._adopt_result(result)

@@ -108,9 +108,11 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     """
     cause = error.__cause__
     is_for_cache = isinstance(error, NotPrimaryError) and is_cache_write(sql)
-    request, reason = _find_request_to_stop(error, alias, is_for_cache=is_for_cache)
+    request = current_request.get()
     if request is not None:
-        raise request.stop(error, reason) from cause
+        reason = _find_stop_reason(request, error, alias, is_for_cache=is_for_cache)
+        if reason is not None:
+            raise request.stop(error, reason) from cause
     # A replica skips a write of the cache if it cannot forward the request. The cache itself ignores errors of INSERT
     # and UPDATE, but not of DELETE, which removes expired entries.
     if is_for_cache and sql.startswith("DELETE"):
@@ -120,31 +122,23 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     raise error from cause
 
 
-def _find_request_to_stop(
-    error: OperationalError, alias: str, *, is_for_cache: bool
-) -> tuple[RequestState | None, StopReason]:
-    """Return the current request, or None if its view has to get the error; and the reason for stopping it."""
-    request = current_request.get_forwardable()
+def _find_stop_reason(
+    request: RequestState, error: OperationalError, alias: str, *, is_for_cache: bool
+) -> StopReason | None:
+    """Return the reason for stopping the current request, or None if its view has to get the error."""
+    may_forward = current_request.get_forwardable() is not None
     if is_for_cache:
-        if request is not None and (request.skips_optional_writes or request.has_written):
-            request = None
-        return request, StopReason.OPTIONAL
+        is_skipped = request.skips_optional_writes or request.has_written
+        return StopReason.OPTIONAL if may_forward and not is_skipped else None
     if isinstance(error, NotPrimaryError):
-        return request, StopReason.NODE
+        return StopReason.NODE if may_forward else None
     if isinstance(error, ReadCanceled):
         # A request that has written cannot run again, and its view may handle the error.
-        if request is not None and request.has_written:
-            request = None
-        return request, StopReason.LONG_READ
+        return StopReason.LONG_READ if may_forward and not request.has_written else None
     if has_outdated_snapshot(error):
         # The request runs again only if it was this backend that began the transaction without the writer lock.
-        request = current_request.get()
-        if request is not None and alias not in request.begun_without_lock:
-            request = None
-        return request, StopReason.STALE_SNAPSHOT
-    if not isinstance(error.__cause__, _FROM_NODE):
-        request = None
-    return request, StopReason.NODE
+        return StopReason.STALE_SNAPSHOT if alias in request.begun_without_lock else None
+    return StopReason.NODE if may_forward and isinstance(error.__cause__, _FROM_NODE) else None
 
 
 def is_cache_write(sql: str) -> bool:

@@ -309,7 +309,7 @@ class Transaction:
         `may_skip_check` allows to skip the check right after another one. Raise OperationalError ('database is
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
-        current_request.raise_if_forwarding()
+        current_request.raise_if_stopped(before_write=True)
         try:
             waited = self._explain_timeout(
                 lambda: self.locks.take_writer_lock(self._role.is_unusable, with_commit_lock=with_commit_lock)
