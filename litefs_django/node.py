@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from litefs_django import conf
@@ -23,7 +24,7 @@ from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import MountError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, PROMOTE_TIMEOUT, ask
-from litefs_django._litefs.system import node_file
+from litefs_django._litefs.system import node_file, waiting
 from litefs_django._litefs.system.node_file import name_digest
 from litefs_django._litefs.system.threads import run_in_thread
 
@@ -249,12 +250,7 @@ def wait_for(position: Position | str | None, timeout: float, using: str = "defa
     wanted = Position.parse(position) if isinstance(position, str) else position
     if not wanted or not wanted.txid or not conf.is_enabled():
         return True
-    deadline = time.monotonic() + timeout
-    while not _has_reached(wanted.txid, using):
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(PAUSE)
-    return True
+    return waiting.wait_for(partial(_has_reached, wanted.txid, using), timeout, PAUSE)
 
 
 def _has_reached(txid: int, using: str) -> bool:

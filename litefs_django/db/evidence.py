@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from django.db import connections
@@ -18,6 +19,7 @@ from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.databases.positions import Position, has_reached
 from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.exceptions import CommitOutcomeUnknown
 
 if sys.platform != "win32":  # there, no database is on LiteFS
@@ -89,13 +91,15 @@ class Evidence:
             raise _Doubt("this node replicates from no primary")
         deadline = time.monotonic() + _TIMEOUT
         for name in self._required_nodes(peers, self._followed) & peers.urls.keys():
-            while not has_reached(peers.client(name).positions(), {file.path.name: position}):
-                if time.monotonic() > deadline:
-                    raise _Doubt(f"{name} has not applied this node's last transaction")
-                time.sleep(_PAUSE)
+            has_applied = partial(self._has_applied, peers, name, position)
+            if not wait_for(has_applied, deadline - time.monotonic(), _PAUSE):
+                raise _Doubt(f"{name} has not applied this node's last transaction")
         is_same_copy = file.node_file.generation() == self._generation and file.node_file.history() == self._history
         if not is_same_copy or self._find_followed() != self._followed:
             raise _Doubt("this node's replication was interrupted")
+
+    def _has_applied(self, peers: Peers, name: str, position: Position) -> bool:
+        return has_reached(peers.client(name).positions(), {self._file.path.name: position})
 
     def _required_nodes(self, peers: Peers, primary: str) -> set[str]:
         """Return the nodes that have each acknowledged commit. Raise _Doubt if this node may have another history."""

@@ -35,6 +35,8 @@ from litefs_django.forwarding.view_attempt import run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
 
+_PAUSE = 0.02  # seconds between two checks of a position
+
 
 @sync_and_async_middleware
 class ReadOnlyMiddleware(StepMiddleware):
@@ -63,7 +65,7 @@ class ReadOnlyMiddleware(StepMiddleware):
         # The other health checks must not hide that the site's server is missing.
         if find_endpoint(request) or _is_write(request):
             return _must_wait(request)
-        has_own_writes = yield from _has_own_writes(request)
+        has_own_writes = yield from _wait_for_own_writes(request)
         if not has_own_writes:
             return _must_wait(request)
         # The site's own server would repeat the request without knowing what has been done here.
@@ -104,19 +106,17 @@ def _must_wait(request: HttpRequest) -> HttpResponseBase:
     return response
 
 
-def _has_own_writes(request: HttpRequest) -> Steps[bool]:
-    """Return False if the client has written something that the databases here lack."""
+def _wait_for_own_writes(request: HttpRequest) -> Steps[bool]:
+    """Wait until the databases here have what the client has written. Return False after the timeout."""
     settings = conf.get_settings()
     written = read_your_writes.read_positions(request)
     deadline = time.monotonic() + settings.read_your_writes_timeout
     for alias in written.keys() & {database.alias for database in settings.all_databases}:
-        while True:
-            txid = yield ReadMount(partial(_txid, alias))
-            if txid >= written[alias]:
-                break
+        read_txid = ReadMount(partial(_txid, alias))
+        while (yield read_txid) < written[alias]:
             if time.monotonic() >= deadline:
                 return False
-            yield Sleep(10 * node.PAUSE)
+            yield Sleep(_PAUSE)
     return True
 
 

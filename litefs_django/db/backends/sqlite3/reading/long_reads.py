@@ -29,6 +29,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.interrupts import run_if_free
 from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.log import logger
 from litefs_django.exceptions import ReadCanceled
@@ -36,6 +37,9 @@ from litefs_django.exceptions import ReadCanceled
 # Seconds.
 _REPORT = 1.2  # lifetime of a long read's report, which the watcher repeats each second
 _MIN_URGENCY = 0.25  # shorter waits cancel no reads: when the primary changes, writes briefly wait for each node
+_CANCEL_TIMEOUT = 1.0  # for a new statement to wait until the watcher has canceled the older ones
+_CANCEL_PAUSE = 0.001
+_INTERRUPT_INTERVAL = 0.01  # an interrupt has no effect on a statement that begins after it
 
 # Directories of Django, this app and Python.
 _LIBRARIES = tuple(
@@ -86,7 +90,7 @@ class OpenReads:
 
     def as_canceled(self) -> ReadCanceled:
         file = self.database_file
-        settings = self.database_file.settings
+        settings = file.settings
         return ReadCanceled(
             f"Canceled a read of database {file.alias!r}: it blocked replication to node "
             f'{settings.cluster.this_name!r} for longer than LITEFS["MAX_REPLICATION_WAIT"] '
@@ -143,20 +147,19 @@ class OpenReads:
             self.is_canceling = False
 
     def wait_for_cancellation(self) -> None:
-        """Wait for at most a second: in an SQL function, this thread has `statement_lock`, which the watcher needs."""
-        deadline = time.monotonic() + 1
-        while self.is_canceling and time.monotonic() < deadline:
-            time.sleep(0.001)
+        """Wait only briefly: in an SQL function, this thread has `statement_lock`, which the watcher needs."""
+        wait_for(lambda: not self.is_canceling, _CANCEL_TIMEOUT, _CANCEL_PAUSE)
 
     def _cancel_reads(self) -> None:
         self.canceled_transaction = self.last_transaction
         self._connection.interrupt()
-        while not self.statement_lock.acquire(timeout=0.01):
+        while not self.statement_lock.acquire(timeout=_INTERRUPT_INTERVAL):
             self._connection.interrupt()
         try:
             self.canceled_transaction = self.last_transaction  # another transaction may have begun
-            for each in list(self.cursors):
-                if (cursor := each()) is not None:
+            for reference in list(self.cursors):
+                cursor = reference()
+                if cursor is not None:
                     self._cancel_fetch(cursor)
             if self._connection.in_transaction:
                 execute = sqlite3.Cursor(self._connection).execute

@@ -24,6 +24,7 @@ from typing import NamedTuple
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.log import logger
@@ -118,7 +119,6 @@ class WalIndex:
         if not is_at_risk and not wal.has_commit_after(log, committed_frames(index)):
             return
         deadline = time.monotonic() + timeout
-
         self._run_in_transaction(timeout, partial(self._add_missing_commit, index, log, deadline))
 
     def _add_missing_commit(self, index: int, log: int, deadline: float, connection: sqlite3.Connection) -> None:
@@ -327,10 +327,9 @@ def _write_header(index: int, header: list[int], copies: tuple[int, ...]) -> Non
 def _invalidate(index: int, deadline: float) -> None:
     """Change the checksum of the header's first copy. Call this with SQLite's write lock."""
     # While LiteFS sends a snapshot, SQLite cannot rebuild the index: an invalid index would block all reads.
-    while _is_locked(index, _RECOVERY_LOCK):
-        if time.monotonic() > deadline:
-            raise sqlite3.OperationalError("database is locked")
-        time.sleep(_PAUSE)
+    is_free = wait_for(lambda: not _is_locked(index, _RECOVERY_LOCK), deadline - time.monotonic(), _PAUSE)
+    if not is_free:
+        raise sqlite3.OperationalError("database is locked")
     header = _read_header(index)
     # Compute the checksum anew. Flipping a stored bit would make it valid if another process has just done the same.
     header[_CHECKSUM] = wal.checksum(header[:_CHECKSUM])[0] ^ 1
