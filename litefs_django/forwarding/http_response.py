@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import select
 import socket
 import time
 from collections.abc import Callable
@@ -18,6 +19,13 @@ _VERSIONS = {"HTTP/1.0": 10, "HTTP/1.1": 11}
 _SWITCHING_PROTOCOLS = 101  # the only status below 200 that no other response follows
 _WITHOUT_BODY = (_SWITCHING_PROTOCOLS, 204, 304)
 _MIN_TIMEOUT = 0.001  # seconds; 0 would make the socket non-blocking
+
+
+def is_readable(sock: socket.socket, timeout: float = 0.0) -> bool:
+    """Return True if data or the end of the connection arrives within `timeout` seconds. Read nothing."""
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return bool(poll.poll(1000 * timeout))
 
 
 def wait_for_primary(sock: socket.socket, outgoing: OutgoingRequest, attempt: Callable[[], T]) -> T:

@@ -33,6 +33,11 @@ def needs_logging(response: HttpResponseBase) -> bool:
     return response.status_code >= 400 and not getattr(response, "_has_been_logged", False)
 
 
+def skip_logging(response: HttpResponseBase) -> None:
+    """Keep Django from logging this response as an error, which would also send a mail to ADMINS."""
+    response._has_been_logged = True  # type: ignore[attr-defined]
+
+
 def log_response(request: HttpRequest, response: HttpResponseBase) -> None:
     """Log an error response, which Django would do after all middleware."""
     log.log_response("%s: %s", response.reason_phrase, request.path, response=response, request=request)  # type: ignore[arg-type]
@@ -40,7 +45,7 @@ def log_response(request: HttpRequest, response: HttpResponseBase) -> None:
 
 def log_response_or_print(request: HttpRequest, response: HttpResponseBase) -> None:
     log_or_print(partial(log_response, request, response), f"{response.reason_phrase}: {describe(request)}")
-    response._has_been_logged = True  # type: ignore[attr-defined]
+    skip_logging(response)
 
 
 def describe(request: HttpRequest) -> str:

@@ -10,7 +10,7 @@ import json
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
@@ -56,6 +56,7 @@ def record(request: HttpRequest, began: float) -> None:
 
 
 def remember(request: HttpRequest) -> None:
+    """Send the requests of this view to the primary from now on."""
     match = request.resolver_match or find_view(request)
     if match is None or is_long(request):
         return
@@ -74,20 +75,20 @@ def watch(request: HttpRequest, response: HttpResponseBase, began: float) -> Non
 
 
 def _watched(content: Iterator[bytes], request: HttpRequest, began: float) -> Iterator[bytes]:
-    try:
+    with _recording_stops(request, began):
         yield from content
-    except NotPrimaryError:
-        remember(request)
-        raise
-    except ReadCanceled:
-        record(request, began)
-        raise
 
 
 async def _watched_async(content: AsyncIterator[bytes], request: HttpRequest, began: float) -> AsyncIterator[bytes]:
-    try:
+    with _recording_stops(request, began):
         async for chunk in content:
             yield chunk
+
+
+@contextmanager
+def _recording_stops(request: HttpRequest, began: float) -> Iterator[None]:
+    try:
+        yield
     except NotPrimaryError:
         remember(request)
         raise

@@ -18,6 +18,7 @@ from django.http import HttpRequest, HttpResponse
 
 from litefs_django.db import current_request
 from litefs_django.exceptions import ForwardRequest
+from litefs_django.forwarding.log import skip_logging
 
 GetResponse = Callable[[HttpRequest], Any]
 
@@ -95,5 +96,5 @@ def _roll_back_and_respond() -> HttpResponse:
         if connection.in_atomic_block:
             connection.set_rollback(True)
     response = HttpResponse(status=503)
-    response._has_been_logged = True  # type: ignore[attr-defined]  # it is discarded
+    skip_logging(response)  # it is discarded
     return response

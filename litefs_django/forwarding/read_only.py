@@ -30,6 +30,7 @@ from litefs_django.forwarding import cache_changes, error_pages, read_or_write, 
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.flow_runner import StepMiddleware
+from litefs_django.forwarding.log import skip_logging
 from litefs_django.forwarding.original_request import keep_original
 from litefs_django.forwarding.view_attempt import run_view
 from litefs_django.forwarding.waiting import Wait
@@ -83,8 +84,7 @@ class ReadOnlyMiddleware(StepMiddleware):
 
 def _health_response(content: dict[str, object], status: int) -> HttpResponseBase:
     response = JsonResponse(content, status=status)
-    # Django would log each 503 as an error.
-    response._has_been_logged = True  # type: ignore[attr-defined]
+    skip_logging(response)
     add_never_cache_headers(response)
     return response
 
@@ -101,8 +101,7 @@ def _is_write(request: HttpRequest) -> bool:
 def _must_wait(request: HttpRequest) -> HttpResponseBase:
     response = error_pages.NOT_AVAILABLE.response(request)
     response[MUST_WAIT] = "yes"
-    # Django would log an error, but the request runs again.
-    response._has_been_logged = True  # type: ignore[attr-defined]
+    skip_logging(response)  # the request runs again
     return response
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import sys
 from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
@@ -13,13 +15,16 @@ from django.urls import Resolver404, ResolverMatch, get_resolver, resolve
 from django.utils import translation
 
 from litefs_django import conf
-from litefs_django.forwarding import graphql_queries, login_callbacks
+from litefs_django.forwarding import login_callbacks
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
 # The marks: attributes that @writes and @reads set on a view.
 WRITES = "litefs_writes"
 READS = "litefs_reads"
+
+_GRAPHQL_PACKAGES = frozenset({"ariadne_django", "graphene_django", "strawberry"})
+_MUTATION = re.compile(r"\bmutation\b")
 
 # Marks that any view has. The middleware resolves URLs only if there are some.
 _in_use: set[str] = set()
@@ -31,7 +36,7 @@ def mark_view(view: Any, mark: str) -> None:
 
 
 def is_marked(view: object, mark: str) -> bool:
-    return any(getattr(each, mark, False) for each in _with_classes(view))
+    return any(getattr(candidate, mark, False) for candidate in _with_classes(view))
 
 
 def is_write(request: HttpRequest, patterns: tuple[str, ...]) -> bool:
@@ -85,13 +90,43 @@ def has_changed_session(request: HttpRequest) -> bool:
 
 
 def _is_graphql_query(request: HttpRequest) -> bool:
-    if not graphql_queries.is_query(request) or _has_mark(request, WRITES):
+    """Return True for a query to a GraphQL view. It only reads, although clients send it by POST."""
+    if not _has_only_queries(request) or _has_mark(request, WRITES):
         return False
     match = find_view(request)
-    if match is None:
+    return match is not None and any(map(_is_graphql_class, _with_classes(match.func)))
+
+
+def _is_graphql_class(view: object) -> bool:
+    if not isinstance(view, type):
         return False
-    views = _with_classes(match.func)
-    return any(isinstance(each, type) and graphql_queries.is_graphql_view(each) for each in views)
+    return any(base.__module__.partition(".")[0] in _GRAPHQL_PACKAGES for base in view.__mro__)
+
+
+def _has_only_queries(request: HttpRequest) -> bool:
+    """Return True if the body contains only GraphQL queries. The word "mutation" anywhere counts as a mutation."""
+    # Each of the packages imports graphql-core. A large body has not been read.
+    if "graphql" not in sys.modules or not hasattr(request, "_body"):
+        return False
+    try:
+        documents = _read_documents(request)
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return False
+    # graphene-django prefers the parameter in the URL.
+    if not documents or "query" in request.META.get("QUERY_STRING", ""):
+        return False
+    return all(isinstance(document, str) and not _MUTATION.search(document) for document in documents)
+
+
+def _read_documents(request: HttpRequest) -> list[Any]:
+    """Return the GraphQL text of each operation in the body, which may be a batch."""
+    if request.content_type == "application/graphql":
+        return [request.body.decode()]
+    if request.content_type == "application/json" and b'"query"' in request.body:
+        content = json.loads(request.body)
+        operations = content if isinstance(content, list) else [content]
+        return [operation["query"] for operation in operations]
+    return []
 
 
 def _has_mark(request: HttpRequest, mark: str) -> bool:

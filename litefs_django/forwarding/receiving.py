@@ -18,7 +18,7 @@ from litefs_django.forwarding.blocking_steps import ReadBody, Steps
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.envelope import ChangedInTransit, unseal
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
-from litefs_django.forwarding.log import logger, warn_rarely
+from litefs_django.forwarding.log import logger, skip_logging, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
 
 # Status of a refusal if the disk is full. The sender shows a 503.
@@ -140,8 +140,7 @@ def mark_for_retry(response: HttpResponse, original: OriginalRequest) -> None:
     response[signing.OUTCOME] = signing.OPEN
     if done := str(original.side_effects):
         response[signing.SIDE_EFFECTS] = done
-    # Django would log an error, but the sender tries again.
-    response._has_been_logged = True  # type: ignore[attr-defined]
+    skip_logging(response)  # the sender tries again
 
 
 def record(directory: Path, nonce: str, until: float) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import select
 import socket
 import ssl
 import threading
@@ -14,16 +13,17 @@ from http.client import HTTPException, IncompleteRead, LineTooLong
 
 from litefs_django._litefs.replication.connection import wait_until_readable
 from litefs_django.forwarding.body import CHUNK_SIZE
-from litefs_django.forwarding.http_response import Response, wait_for_primary
+from litefs_django.forwarding.http_response import Response, is_readable, wait_for_primary
 from litefs_django.forwarding.transport import MAX_LINE_LENGTH, ConnectionLost, OutgoingRequest
 
 _SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)[ \t]*(;.*)?")
 
 
 class ResponseBody(Iterator[bytes]):
-    """Streams the body. `release` is called once, with True if the whole body was read, and with False after close().
+    """Streams the body, and then gives up its connection.
 
-    A broken body raises OSError or HTTPException.
+    `release` is called once: with True if the whole body was read, and with False after close(). A broken body raises
+    OSError or HTTPException.
     """
 
     def __init__(self, sock: socket.socket, response: Response, release: Callable[[bool], None]) -> None:
@@ -71,9 +71,7 @@ class ResponseBody(Iterator[bytes]):
 
     def _wait_for_data(self) -> None:
         """Wait for the socket's timeout without a read: Python refuses to read from a file that has timed out."""
-        poll = select.poll()
-        poll.register(self._sock, select.POLLIN)
-        if not poll.poll(1000 * (self._sock.gettimeout() or 0)):
+        if not is_readable(self._sock, self._sock.gettimeout() or 0):
             raise TimeoutError("timed out")
 
     def _read(self) -> bytes | None:

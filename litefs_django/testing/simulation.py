@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -19,13 +19,12 @@ from litefs_django._litefs.config.settings import Node
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.health.rules import Rule
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
+from litefs_django.db.backends.sqlite3.sql_parser import explains_write
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
 
 PRIMARY = NodeStatus(name="primary", role="primary", primary="primary", lag=0.0, version=__version__)
 REPLICA = NodeStatus(name="replica", role="replica", primary="primary", lag=0.0, version=__version__)
 DISCONNECTED = Rule.REPLICA_BEHIND.problem("replica is not connected to a primary.", REPLICA.name)
-
-_TEMPORARY_DATABASE = 1  # SQLite's number for it
 
 _current: Simulation | None = None
 
@@ -143,7 +142,7 @@ def running() -> Iterator[Simulation]:
         )
     _current = Simulation()
     try:
-        with _patches(_current):
+        with _intercepting(_current):
             yield _current
     finally:
         _current.repair_all()
@@ -156,7 +155,8 @@ def is_in_transaction(connection: Any) -> bool:
     return is_manual or bool(_site_blocks(connection))
 
 
-def _patches(current: Simulation) -> ExitStack:
+@contextmanager
+def _intercepting(current: Simulation) -> Iterator[None]:
     execute = CursorWrapper.execute
     executemany = CursorWrapper.executemany
     enter = transaction.Atomic.__enter__
@@ -176,11 +176,12 @@ def _patches(current: Simulation) -> ExitStack:
     def exit_block(block: Any, *exception: Any) -> None:
         current.exit_block(block, leave, *exception)
 
-    stack = ExitStack()
-    stack.enter_context(patch.object(node, "stand_in", current.status))
-    stack.enter_context(patch.multiple(CursorWrapper, execute=execute_one, executemany=execute_many))
-    stack.enter_context(patch.multiple(transaction.Atomic, __enter__=enter_block, __exit__=exit_block))
-    return stack
+    with (
+        patch.object(node, "stand_in", current.status),
+        patch.multiple(CursorWrapper, execute=execute_one, executemany=execute_many),
+        patch.multiple(transaction.Atomic, __enter__=enter_block, __exit__=exit_block),
+    ):
+        yield
 
 
 def _site_blocks(connection: Any) -> list[Any]:
@@ -201,10 +202,7 @@ def _is_write(connection: Any, sql: str, params: Any) -> bool:
             program = cursor.execute(f"EXPLAIN {sql}", params).fetchall()
     except sqlite3.Error:  # the statement itself will raise it
         return False
-    return any(
-        opcode == "Transaction" and is_write and database != _TEMPORARY_DATABASE
-        for _, opcode, database, is_write, *_ in program
-    )
+    return explains_write(program, ignores_temporary=True)
 
 
 def _as_not_primary_error(alias: str) -> NotPrimaryError:

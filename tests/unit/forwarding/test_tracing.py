@@ -4,7 +4,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from litefs_django.forwarding.tracing import traced
+from litefs_django.forwarding.http_client import _traced
 from litefs_django.forwarding.transport import OutgoingRequest
 from tests.unit.forwarding.test_clients import in_memory
 
@@ -16,6 +16,6 @@ def test_the_trace_continues_on_the_primary(monkeypatch: pytest.MonkeyPatch) -> 
     outgoing = OutgoingRequest(
         url="http://x", method="POST", target="/", headers=headers, body=in_memory(b""), timeout=1, connect_timeout=1
     )
-    with provider.get_tracer("site").start_as_current_span("request") as span, traced(outgoing) as with_trace:
+    with provider.get_tracer("site").start_as_current_span("request") as span, _traced(outgoing) as with_trace:
         assert [name for name, _ in with_trace.headers] == ["Host", "traceparent"]
         assert f"{span.get_span_context().trace_id:032x}" in dict(with_trace.headers)["traceparent"]
