@@ -20,12 +20,15 @@ from django.db.migrations.writer import OperationWriter
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql
 from litefs_django.db.migrating import progress
-from litefs_django.db.migrating.other_aliases import AliasGuard, RepeatedMigration
+from litefs_django.db.migrating.other_aliases import AliasGuard, RepeatedMigration, Run
 from litefs_django.db.migrating.progress import Progress
 
 _SCHEMA_CHANGES = {OperationCategory.ADDITION, OperationCategory.REMOVAL, OperationCategory.ALTERATION}
 # Statements that have the same effect inside a transaction. None includes WITH.
 _PLAIN_SQL = {StatementKind.READ, StatementKind.DML, StatementKind.WRITE, None}
+
+# Gets the schema editor, and a function that runs the operation with any schema editor.
+_Runner = Callable[[BaseDatabaseSchemaEditor, Run], None]
 
 
 class UncertainMigration(LiteFSError):
@@ -76,7 +79,7 @@ class Steps:
     def wrap(self) -> list[Operation]:
         """Return the operations to run instead of the migration's. Raise UncertainMigration."""
         self._check_others()
-        guarded = [_Guarded(each, self._migration) if _python_parts(each) else each for each in self._operations]
+        guarded = [self._guarded(operation) for operation in self._operations]
         if not self.are_recorded:
             return guarded
         count = len(self._operations) if self._is_backwards else 0
@@ -88,9 +91,21 @@ class Steps:
         for index, operation in enumerate(guarded):
             is_applied = index < count
             must_run = is_applied if self._is_backwards else not is_applied
-            runner = partial(self._run, index) if must_run else None
-            steps.append(_Step(operation, runner))
+            runner = partial(self._run, index) if must_run else _skip
+            steps.append(_Wrapped(operation, runner))
         return steps
+
+    def _guarded(self, operation: Operation) -> Operation:
+        """Add an AliasGuard if the operation has the site's Python code, which can use any database."""
+        parts = _python_parts(operation)
+        # Leaving out a SeparateDatabaseAndState would also leave out its other operations.
+        may_skip = self._is_backwards and list(database_operations([operation])) == parts
+
+        def guard(schema_editor: BaseDatabaseSchemaEditor, run: Run) -> None:
+            alias = schema_editor.connection.alias
+            AliasGuard(self._migration, parts, run, alias).run(schema_editor, may_skip=may_skip)
+
+        return _Wrapped(operation, guard) if parts else operation
 
     def is_described_by(self, found: Progress) -> bool:
         """Return True if the record refers to the same operations that the migration has now."""
@@ -111,7 +126,7 @@ class Steps:
             return f"{state} The next run continues from there."
         if not self.is_described_by(found):
             state += " But this was recorded for another version of the migration, or by an earlier litefs_django."
-        listed = "".join(f"\n  {number}. {each.describe()}" for number, each in enumerate(self._operations, 1))
+        listed = "".join(f"\n  {number}. {step.describe()}" for number, step in enumerate(self._operations, 1))
         command = progress.record_command(self._connection.alias, self._name, self._file_digest)
         return (
             f"{state} Its operations are now:{listed}\nOn the primary, complete or undo any operation that was "
@@ -145,8 +160,11 @@ class Steps:
                     f"without renaming or squashing it. Or {other_fix}."
                 )
 
-    def _run(self, index: int, schema_editor: BaseDatabaseSchemaEditor, run: Callable[[], None]) -> None:
-        """In a transaction, `is_begun` is saved only if the operation's code commits by itself."""
+    def _run(self, index: int, schema_editor: BaseDatabaseSchemaEditor, run: Run) -> None:
+        """Run an operation, and save the record before and after it.
+
+        In a transaction, the first record is committed only if the operation's code commits by itself.
+        """
         connection = self._connection
         is_atomic = self._migration.atomic
         is_open = connection.connection is not None and connection.connection.in_transaction
@@ -154,7 +172,7 @@ class Steps:
         with transaction.atomic(connection.alias) if needs_transaction else nullcontext():
             self._save(index, is_begun=True)
             try:
-                run()
+                run(schema_editor)
             except RepeatedMigration as error:
                 if not (error.has_written or connection.in_atomic_block):
                     self._save(index + 1 if self._is_backwards else index, is_begun=False)
@@ -178,8 +196,8 @@ class Steps:
         if type(operation) is RunSQL:
             sql = operation.reverse_sql if self._is_backwards else operation.sql
             statements = sql if isinstance(sql, list | tuple) else self._connection.ops.prepare_sql_script(sql)
-            texts = [str(each[0] if isinstance(each, list | tuple) else each) for each in statements]
-            return len(texts) <= 1 and all(classify_sql(each) in _PLAIN_SQL for each in texts)
+            texts = [str(entry[0] if isinstance(entry, list | tuple) else entry) for entry in statements]
+            return len(texts) <= 1 and all(classify_sql(text) in _PLAIN_SQL for text in texts)
         if type(operation) is RunPython:
             code = operation.reverse_code if self._is_backwards else operation.code
             return code is RunPython.noop
@@ -188,13 +206,13 @@ class Steps:
 
     @cached_property
     def _file_digest(self) -> str:
-        return _digest([_source(self._migration), *(type(each).__qualname__ for each in self._operations)])
+        return _digest([_source(self._migration), *(type(operation).__qualname__ for operation in self._operations)])
 
 
-class _Step(Operation):
-    """An operation that `runner` runs. Without one, it only changes the state."""
+class _Wrapped(Operation):
+    """An operation whose changes of the database are made by `runner`, in both directions."""
 
-    def __init__(self, operation: Operation, runner: Callable[..., None] | None) -> None:
+    def __init__(self, operation: Operation, runner: _Runner) -> None:
         self._operation = operation
         self._runner = runner
         self.reversible = operation.reversible  # type: ignore[misc]
@@ -202,50 +220,20 @@ class _Step(Operation):
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         self._operation.state_forwards(app_label, state)
 
-    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
-        if self._runner:
-            self._runner(schema_editor, partial(self._operation.database_forwards, app_label, schema_editor, *states))
+    def database_forwards(self, app_label: str, editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        self._runner(editor, lambda chosen: self._operation.database_forwards(app_label, chosen, *states))
 
-    def database_backwards(
-        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState
-    ) -> None:
-        if self._runner:
-            self._runner(schema_editor, partial(self._operation.database_backwards, app_label, schema_editor, *states))
+    def database_backwards(self, app_label: str, editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        self._runner(editor, lambda chosen: self._operation.database_backwards(app_label, chosen, *states))
 
 
-class _Guarded(Operation):
-    """An operation with the site's Python code, which can use any database."""
-
-    def __init__(self, operation: Operation, migration: Migration) -> None:
-        self._operation = operation
-        self._migration = migration
-        self.reversible = operation.reversible  # type: ignore[misc]
-
-    def state_forwards(self, app_label: str, state: ProjectState) -> None:
-        self._operation.state_forwards(app_label, state)
-
-    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
-        self._guard(schema_editor, states, is_backwards=False)
-
-    def database_backwards(
-        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState
-    ) -> None:
-        self._guard(schema_editor, states, is_backwards=True)
-
-    def _guard(self, editor: BaseDatabaseSchemaEditor, states: Iterable[ProjectState], *, is_backwards: bool) -> None:
-        method = self._operation.database_backwards if is_backwards else self._operation.database_forwards
-
-        def run(schema_editor: BaseDatabaseSchemaEditor) -> None:
-            method(self._migration.app_label, schema_editor, *states)
-
-        parts = _python_parts(self._operation)
-        guard = AliasGuard(self._migration, parts, run, editor.connection.alias)
-        # Leaving out a SeparateDatabaseAndState would also leave out its other operations.
-        guard.run(editor, may_skip=is_backwards and list(database_operations([self._operation])) == parts)
+def _skip(schema_editor: BaseDatabaseSchemaEditor, run: Run) -> None:
+    """Leave the database as it is, because an earlier run has finished the operation, or has never reached it."""
 
 
 def _python_parts(operation: Operation) -> list[Operation]:
-    return [each for each in database_operations([operation]) if type(each) is RunPython or not _is_from_django(each)]
+    """Return the operations in this one that run the site's Python code."""
+    return [part for part in database_operations([operation]) if type(part) is RunPython or not _is_from_django(part)]
 
 
 def database_operations(listed: Iterable[Operation]) -> Iterator[Operation]:
@@ -258,7 +246,7 @@ def database_operations(listed: Iterable[Operation]) -> Iterator[Operation]:
 
 
 def changes_only_schema(operation: Operation) -> bool:
-    return all(each.category in _SCHEMA_CHANGES for each in database_operations([operation]))
+    return all(part.category in _SCHEMA_CHANGES for part in database_operations([operation]))
 
 
 def has_own_code(operation: Operation) -> bool:
@@ -281,16 +269,14 @@ def _prefix_digests(migration: Migration) -> list[str]:
 
 def _content(operation: Operation, migration: Migration) -> list[str]:
     """Return what an operation does. Python code can depend on anything in the migration's file."""
-    parts = list(database_operations([operation]))
-    is_data = all(_is_from_django(each) and type(each) is not RunPython for each in parts)
-    content = [] if is_data else [_source(migration)]
-    for each in parts:
-        if isinstance(each, RunPython):
-            content.append(getattr(each.code, "__qualname__", ""))
+    content = [_source(migration)] if _python_parts(operation) else []
+    for part in database_operations([operation]):
+        if isinstance(part, RunPython):
+            content.append(getattr(part.code, "__qualname__", ""))
             continue
         written = _source(migration)
         with suppress(Exception):  # a handwritten operation can have any arguments
-            written = OperationWriter(each).serialize()[0]
+            written = OperationWriter(part).serialize()[0]
         content.append(written)
     return content
 
