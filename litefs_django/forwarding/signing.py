@@ -41,7 +41,7 @@ QUEUE_TIME = 30.0
 # Bytes per second. A node receives the whole body before it accepts the request.
 SLOWEST_TRANSFER = 1 << 16
 
-_MAX_LENGTH = 2048
+_MAX_LENGTH = 2048  # characters of HOP
 
 
 class SignatureError(Exception):
@@ -49,6 +49,8 @@ class SignatureError(Exception):
 
 
 class DeliveryKind(StrEnum):
+    """The reason why a request is sent to a primary."""
+
     FIRST = "first"
     REPEAT = "repeat"  # the view runs unless the request is saved
     QUESTION = "question"  # the view does not run
@@ -199,7 +201,15 @@ def _data_mac(key: bytes, encrypted: bytes, hop: str) -> bytes:
 
 
 def _xor(data: bytes, key: bytes, hop: str) -> bytes:
-    """Encrypt or decrypt with a key stream that belongs to this value of HOP."""
+    """Encrypt or decrypt with a key stream that belongs to this value of HOP.
+
+    No library does this, for two reasons. The standard library has no cipher, and `cryptography` is optional: a site
+    with a fixed primary or with Consul forwards requests without it. And the nodes of formats 6 and 7 expect exactly
+    these bytes during an upgrade.
+
+    The stream is SHAKE-256 of an HMAC of HOP. It never repeats, because each HOP has a random nonce. `Signer.encrypt`
+    signs the result, and `Signer.decrypt` checks that signature first (encrypt-then-MAC).
+    """
     stream = hashlib.shake_256(_mac_of(key, b"stream " + hop.encode())).digest(len(data))
     return (int.from_bytes(data) ^ int.from_bytes(stream)).to_bytes(len(data))
 
