@@ -86,13 +86,22 @@ class MigratingSite:
         assert ended.returncode == 0, ended.stderr
         return json.loads(ended.stdout)
 
-    def manage(self, *arguments: str) -> str:
-        """Return the error, "" after a success."""
+    def manage(self, *arguments: str) -> None:
+        """Run a command that must succeed."""
         ended = self.run(f"call_command(*{arguments!r})")
-        return (ended.stderr or "killed") if ended.returncode else ""
+        assert ended.returncode == 0, ended.stderr
 
-    def migrate(self) -> str:
-        return self.manage("litefs_migrate")
+    def manage_and_fail(self, *arguments: str) -> str:
+        """Run a command that must fail. Return its error."""
+        ended = self.run(f"call_command(*{arguments!r})")
+        assert ended.returncode != 0, "The command has succeeded."
+        return ended.stderr
+
+    def migrate(self) -> None:
+        self.manage("litefs_migrate")
+
+    def migrate_and_fail(self) -> str:
+        return self.manage_and_fail("litefs_migrate")
 
     def sql(self, text: str, alias: str = "default") -> list[Any]:
         """Return the first column."""

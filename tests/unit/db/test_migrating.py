@@ -31,34 +31,36 @@ def second(shop: MigratingSite, *operations: str, name: str = "shop.0002", code:
     return shop.write(name, ", ".join(operations), "shop.0001", code=code, atomic=False)
 
 
-def record(shop: MigratingSite, error: str, number: object) -> str:
-    return shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+)", error)[-1], str(number))
+def record_command(error: str, count: object) -> list[str]:
+    """Return the command that the error advises, with this count of applied operations."""
+    return ["litefs_migrate", "--record", re.findall(r"--record (\S+)", error)[-1], str(count)]
 
 
 @pytest.mark.exhaustive
 def test_a_release_without_the_migration_keeps_its_record(shop: MigratingSite) -> None:
     file = second(shop, TIMES_100, TYPO)
-    assert "no such column: typo" in shop.migrate()
+    assert "no such column: typo" in shop.migrate_and_fail()
     file.unlink()
-    assert not shop.migrate()
+    shop.migrate()
     shop.sql("DELETE FROM django_migrations WHERE app = 'litefs_migrate.operation'")  # as earlier versions do
     second(shop, TIMES_100, PLUS_1)
-    assert not shop.migrate()
+    shop.migrate()
     assert (shop.price, shop.sql(RECORDS)) == (501, [])
 
 
 @pytest.mark.exhaustive
 def test_other_operations_are_not_skipped(shop: MigratingSite) -> None:
     second(shop, TIMES_100, TYPO)
-    shop.migrate()
+    shop.migrate_and_fail()
     second(shop, PLUS_1, 'm.RunSQL("SELECT 1")')
-    assert "recorded for another version" in (error := shop.migrate())
+    error = shop.migrate_and_fail()
+    assert "recorded for another version" in error
     # The deployed release may still have the earlier file, and tries again by itself.
     second(shop, TIMES_100, TYPO)
-    assert not record(shop, error, 0)
-    assert "recorded for another version" in shop.migrate()
+    shop.manage(*record_command(error, 0))
+    assert "recorded for another version" in shop.migrate_and_fail()
     second(shop, PLUS_1, 'm.RunSQL("SELECT 1")')
-    assert not shop.migrate()
+    shop.migrate()
     assert shop.price == 501
 
 
@@ -66,10 +68,10 @@ def test_other_operations_are_not_skipped(shop: MigratingSite) -> None:
 @pytest.mark.parametrize(("name", "atomic"), [("shop.0002_renamed", False), ("shop.0002", True)])
 def test_a_rewritten_migration_repeats_nothing(shop: MigratingSite, name: str, atomic: bool) -> None:
     file = second(shop, TIMES_100, TYPO)
-    shop.migrate()
+    shop.migrate_and_fail()
     file.unlink()
     shop.write(name, TIMES_100, "shop.0001", atomic=atomic)
-    assert ("shop.0002 is partly applied" in shop.migrate()) != atomic
+    assert ("shop.0002 is partly applied" in shop.migrate_and_fail()) != atomic
     assert shop.price == 500
 
 
@@ -84,10 +86,11 @@ def test_a_rewritten_migration_repeats_nothing(shop: MigratingSite, name: str, a
 )
 def test_begun_code_waits_for_a_person(shop: MigratingSite, operation: str, atomic: bool) -> None:
     shop.write("shop.0002", f"{operation}, {TIMES_100}", "shop.0001", code=FAILING_CODE, atomic=atomic)
+    shop.migrate_and_fail()
+    error = shop.migrate_and_fail()
+    assert "perhaps some or all of operation 1" in error
+    shop.manage(*record_command(error, 1))
     shop.migrate()
-    assert "perhaps some or all of operation 1" in (error := shop.migrate())
-    assert not record(shop, error, 1)
-    assert not shop.migrate()
     assert shop.price == 600
 
 
@@ -98,19 +101,20 @@ def test_records_of_earlier_versions(shop: MigratingSite) -> None:
     shop.sql(
         "INSERT INTO django_migrations VALUES (9, 'litefs_migrate.operation', 'shop.0002 1: Raw SQL', '2026-01-01')"
     )
-    assert "by an earlier litefs_django" in (error := shop.migrate())
-    assert "give a number of operations" in record(shop, error, "one")
-    assert not record(shop, error, 1)
-    assert not shop.migrate()
+    error = shop.migrate_and_fail()
+    assert "by an earlier litefs_django" in error
+    assert "give a number of operations" in shop.manage_and_fail(*record_command(error, "one"))
+    shop.manage(*record_command(error, 1))
+    shop.migrate()
     assert (shop.price, shop.sql(RECORDS)) == (6, [])
-    assert "has no unfinished migration shop.0002" in record(shop, error, 1)
+    assert "has no unfinished migration shop.0002" in shop.manage_and_fail(*record_command(error, 1))
 
 
 @pytest.mark.exhaustive
 def test_djangos_migrate_ends_a_record(shop: MigratingSite) -> None:
     second(shop, TIMES_100, TYPO)
-    shop.migrate()
-    assert not shop.manage("migrate", "shop", "0002", "--fake")
+    shop.migrate_and_fail()
+    shop.manage("migrate", "shop", "0002", "--fake")
     assert shop.sql(RECORDS) == []
 
 
@@ -123,7 +127,7 @@ def test_another_primary_has_finished_the_migration(shop: MigratingSite) -> None
                 other.execute("INSERT INTO django_migrations VALUES (99, 'shop', '0002', '2026-01-01')")
     """
     second(shop, "m.RunPython(pause)", TIMES_100, code=code)
-    assert "Another process has changed migration shop.0002" in shop.migrate()
+    assert "Another process has changed migration shop.0002" in shop.migrate_and_fail()
     assert shop.price == 5
 
 
@@ -138,7 +142,7 @@ def test_a_kill_after_each_commit(shop: MigratingSite) -> None:
     second(shop, TIMES_100, note, "m.RunPython(fill, hints={'litefs_repeatable': True})", PLUS_1, code=code)
     assert not shop.run("keep_each_commit(); call_command('litefs_migrate')").returncode
     for number in shop.interruptions():
-        assert not shop.migrate()
+        shop.migrate()
         assert (shop.sql("SELECT price || note FROM shop_item"), shop.sql(RECORDS)) == (["501x"], []), number
     assert number > 6
 
@@ -153,14 +157,14 @@ def test_an_operation_whose_description_has_an_address(shop: MigratingSite) -> N
             describe = lambda self: f"Backfill at {os.getpid()}"
     """
     second(shop, "Backfill()", code=code)
-    assert "ZeroDivisionError" in shop.migrate()
-    assert not record(shop, shop.migrate(), 1)
-    assert not shop.migrate()
+    assert "ZeroDivisionError" in shop.migrate_and_fail()
+    shop.manage(*record_command(shop.migrate_and_fail(), 1))
+    shop.migrate()
 
 
 def test_a_migration_that_deletes_its_record(shop: MigratingSite) -> None:
     second(shop, TIMES_100, """m.RunSQL("DELETE FROM django_migrations WHERE app != 'shop'")""", PLUS_1)
-    assert not shop.migrate()
+    shop.migrate()
     assert shop.price == 501
 
 
@@ -168,7 +172,7 @@ def test_a_migration_in_a_zip_file(shop: MigratingSite) -> None:
     shutil.make_archive(str(shop.path / "apps"), "zip", shop.path, "shop/migrations")
     shutil.rmtree(shop.path / "shop/migrations")
     (shop.path / "shop/__init__.py").write_text(f"__path__.append('{shop.path}/apps.zip/shop')")
-    assert not shop.migrate()
+    shop.migrate()
     assert shop.price == 5
 
 
@@ -195,5 +199,5 @@ def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> N
     if atomic:
         assert "rolled back only in database 'default'" in ended.stdout
     else:
-        assert "perhaps some or all of operation 1" in shop.migrate()
+        assert "perhaps some or all of operation 1" in shop.migrate_and_fail()
     assert shop.sql("SELECT price FROM shop_item", "other") == [500]

@@ -62,10 +62,10 @@ def prices(site: MigratingSite) -> list[int]:
 @pytest.mark.parametrize(("applied", "atomic"), [("0001", False), ("0002", True)])
 def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomic: bool) -> None:
     write(shop, UPDATE, atomic=atomic)
-    assert not shop.manage("migrate", "shop", applied)
-    assert "If 'other' needs no tables of the app 'shop', let allow_migrate()" in shop.migrate()
+    shop.manage("migrate", "shop", applied)
+    assert "If 'other' needs no tables of the app 'shop', let allow_migrate()" in shop.migrate_and_fail()
     configure(shop, ROUTER)
-    assert not shop.migrate()
+    shop.migrate()
     assert shop.price == 500
 
 
@@ -85,21 +85,21 @@ def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomi
 )
 def test_each_way_to_write(shop: MigratingSite, body: str) -> None:
     write(shop, body, "m.SeparateDatabaseAndState([m.RunPython(change)])", atomic=False)
-    assert f"{STOPPED} 'default' twice" in shop.migrate()
+    assert f"{STOPPED} 'default' twice" in shop.migrate_and_fail()
     assert shop.sql("SELECT sum(price) FROM shop_item") == [500]
 
 
 def test_an_old_migration_that_reads_a_former_column(shop: MigratingSite) -> None:
     write(shop, "list(items.all())")
     shop.write("shop.0003", 'm.RenameField("Item", "price", "cents")', "shop.0002")
-    assert STOPPED in shop.migrate()
+    assert STOPPED in shop.migrate_and_fail()
 
 
 @pytest.mark.exhaustive
 def test_a_stopped_operation_that_has_written_does_not_run_again(shop: MigratingSite) -> None:
     write(shop, f"{OWN_UPDATE}\nitems.create(price=1)", atomic=False)
-    assert STOPPED in shop.migrate()
-    assert "perhaps some or all of operation 1" in shop.migrate()
+    assert STOPPED in shop.migrate_and_fail()
+    assert "perhaps some or all of operation 1" in shop.migrate_and_fail()
     assert prices(shop) == [500, 500]
 
 
@@ -114,9 +114,9 @@ def test_a_stopped_operation_that_has_written_does_not_run_again(shop: Migrating
     ],
 )
 def test_a_model_in_the_second_database(shop: MigratingSite, first: str) -> None:
-    assert not shop.migrate()
+    shop.migrate()
     write(shop, f"{first}\nitems.using('other').update(price=CENTS)")
-    assert f"{STOPPED} 'other' twice" in shop.migrate()
+    assert f"{STOPPED} 'other' twice" in shop.migrate_and_fail()
     assert prices(shop) == [5, 5]
 
 
@@ -125,11 +125,11 @@ def test_a_model_in_the_second_database(shop: MigratingSite, first: str) -> None
 @pytest.mark.parametrize("plain", ["default", "plain"])
 def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
     configure(shop, f"DATABASES[{plain!r}]['ENGINE'] = 'django.db.backends.sqlite3'")
-    assert not shop.manage("migrate", "--database=plain")
+    shop.manage("migrate", "--database=plain")
     write(shop, f"items.using({plain!r}).update(price=CENTS)")
     if plain == "default":
-        assert not shop.manage("migrate")
-    assert f"{STOPPED} {plain!r} twice" in shop.migrate()
+        shop.manage("migrate")
+    assert f"{STOPPED} {plain!r} twice" in shop.migrate_and_fail()
     assert shop.sql("SELECT price FROM shop_item", plain) == [500]
 
 
@@ -137,10 +137,10 @@ def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
 @ORDERS
 @pytest.mark.parametrize("only", ["default", "other"])
 def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str) -> None:
-    assert not shop.migrate()
+    shop.migrate()
     both = f"{UPDATE}, items.using('other').update(price=CENTS)"
     write(shop, f"if editor.connection.alias != {only!r}: return\nwith transaction.atomic(): {both}")
-    assert not shop.migrate()
+    shop.migrate()
     assert prices(shop) == [500, 500]
 
 
@@ -155,15 +155,15 @@ def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str
 )
 def test_harmless_code(shop: MigratingSite, body: str, hints: dict[str, bool], expected: list[int]) -> None:
     write(shop, body, f"m.RunPython(change, hints={hints})")
-    assert not shop.migrate()
+    shop.migrate()
     assert prices(shop) == expected
 
 
 @pytest.mark.slow
 def test_two_runs_that_change_the_second_database(shop: MigratingSite) -> None:
-    assert not shop.migrate()
+    shop.migrate()
     write(shop, f"{OWN_UPDATE}\nif editor.connection.alias == 'default': items.using('other').update(price=7)")
-    assert f"{STOPPED} 'other' twice" in shop.migrate()
+    assert f"{STOPPED} 'other' twice" in shop.migrate_and_fail()
     assert prices(shop) == [5, 5]
 
 
@@ -171,14 +171,14 @@ def test_two_runs_that_change_the_second_database(shop: MigratingSite) -> None:
 def test_tenants_share_the_cache_and_the_uploads(shop: MigratingSite) -> None:
     configure(shop, "CACHES = {'default': {'BACKEND': 'litefs_django.cache.DatabaseCache', 'LOCATION': 'cached'}}")
     configure(shop, "INSTALLED_APPS += ['litefs_django.files']")
-    assert not shop.manage("createcachetable")
+    shop.manage("createcachetable")
     lines = [
         "import io, django.core.cache as caching, litefs_django.files.storage as files",
         "caching.cache.set('key', 1)",
         "files.DatabaseStorage().save(editor.connection.alias, io.BytesIO(b'logo'))",
     ]
     write(shop, "\n".join([*lines, OWN_UPDATE]))
-    assert not shop.migrate()
+    shop.migrate()
     assert prices(shop) == [500, 500]
 
 
@@ -206,11 +206,11 @@ def test_backwards_no_work_of_a_tenant_is_skipped(shop: MigratingSite) -> None:
 )
 def test_an_old_migration_changes_no_file_again(shop: MigratingSite, change: str) -> None:
     write(shop, f"for file in list(Path('media').glob('*')):\n    with suppress(Exception): {change}")
-    assert not shop.manage("migrate")
+    shop.manage("migrate")
     upload = shop.path / "media" / "upload"
     upload.parent.mkdir()
     upload.write_text("kept")
-    assert "shop.0002 was stopped, because it could change the file" in shop.migrate()
+    assert "shop.0002 was stopped, because it could change the file" in shop.migrate_and_fail()
     assert upload.read_text() == "kept"
 
 
@@ -224,14 +224,14 @@ def test_files_that_each_run_may_change(shop: MigratingSite) -> None:
         "Path('last').write_text(editor.connection.alias)",
     ]
     write(shop, "\n".join(lines))
-    assert not shop.migrate()
+    shop.migrate()
     assert (shop.path / "last").read_text() == "other"
 
 
 @pytest.mark.parametrize("effect", ["print(file=open('calls', 'a'), flush=True)", "os.system('echo >> calls')"])
 def test_a_probe_has_no_effect(shop: MigratingSite, effect: str) -> None:
     write(shop, f"if editor.connection.alias == 'default': {effect}\nelse: {UPDATE}")
-    shop.migrate()
+    shop.migrate_and_fail()
     assert (shop.path / "calls").read_text() == "\n"
 
 
