@@ -23,6 +23,7 @@ from litefs_django.models import Node
 
 if TYPE_CHECKING:
     from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
+    from litefs_django._litefs.diagnosis.results import NodeStatus
 
     ModelAdmin = admin.ModelAdmin[Node]
 else:
@@ -64,7 +65,7 @@ class ClusterAdmin(ModelAdmin):
             "status": status,
             "problems": join_by_cause(status.problems) if status else [],
             "nodes": _rows(status, can_promote=self.has_promote_permission(request)) if status else [],
-            "events": status.events[: -_MAX_EVENTS - 1 : -1] if status else (),
+            "events": status.events[-_MAX_EVENTS:][::-1] if status else (),
             **(extra_context or {}),
         }
         return self._respond(request, "litefs_django/cluster.html", context)
@@ -105,15 +106,19 @@ def _rows(status: ClusterStatus, *, can_promote: bool) -> list[dict[str, Any]]:
     now = timezone.now()
     return [
         {
-            "status": each,
-            "is_this": each.name == status.this,
-            "is_healthy": each.name not in problems,
-            "start_time": None if each.uptime is None else now - timedelta(seconds=each.uptime),
-            "milliseconds": None if each.distance is None else each.distance * 1000,
-            "can_promote": can_promote and each.role not in ("primary", "witness") and each.is_candidate is not False,
+            "status": member,
+            "is_this": member.name == status.this,
+            "is_healthy": member.name not in problems,
+            "start_time": None if member.uptime is None else now - timedelta(seconds=member.uptime),
+            "milliseconds": None if member.distance is None else member.distance * 1000,
+            "can_promote": can_promote and _may_become_primary(member),
         }
-        for each in status.nodes
+        for member in status.nodes
     ]
+
+
+def _may_become_primary(member: NodeStatus) -> bool:
+    return member.role not in ("primary", "witness") and member.is_candidate is not False
 
 
 def _promotion_problem(name: str) -> str:
@@ -124,7 +129,7 @@ def _promotion_problem(name: str) -> str:
     if is_own_litefs(settings):
         return "Your own LiteFS chooses the primary, with the lease in its litefs.yml."
     if settings.cluster.get(name) is None:
-        names = ", ".join(sorted(each.name for each in settings.cluster.nodes))
+        names = ", ".join(sorted(member.name for member in settings.cluster.nodes))
         return f'{name!r} is not one of LITEFS["NODES"]: {names}.'
     if settings.has_fixed_primary:
         return HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=settings.cluster.primary, name=name)

@@ -1,3 +1,5 @@
+"""The app's configuration, which registers the checks and installs what forwarding needs at Django's start."""
+
 from __future__ import annotations
 
 from django.apps import AppConfig, apps
@@ -28,6 +30,7 @@ class LiteFSConfig(AppConfig):
 
 
 def _finish_migrating(using: str, **kwargs: object) -> None:
+    """Delete the records that a run of migrations needs only until it ends."""
     from litefs_django.db.handed_out.schema_changes import finish_migrating
     from litefs_django.db.migrating import progress
 

@@ -21,7 +21,7 @@ from litefs_django.exceptions import NotPrimaryError
 
 
 class DatabaseCache(db.DatabaseCache):
-    """Unlike in Django's, reads never write, each change is atomic, and only MAX_ENTRIES removes entries early.
+    """A database cache whose reads never write, and whose changes are atomic. Only MAX_ENTRIES removes entries early.
 
     An entry expires at the same microsecond for all methods. Django's add() and get() disagree for up to a second.
     """
@@ -34,7 +34,7 @@ class DatabaseCache(db.DatabaseCache):
         self._has_limit = "max_entries" in params or "MAX_ENTRIES" in params.get("OPTIONS", {})
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        """Leave expired entries in the table: another request may have just replaced them."""
+        """Return the valid entries. Leave expired ones in the table: another request may have just replaced them."""
         names = {self.make_and_validate_key(key, version): key for key in keys or ()}
         if not names:
             return {}
@@ -102,8 +102,10 @@ class DatabaseCache(db.DatabaseCache):
         with transaction.atomic(cursor.db.alias):
             # A write comes first: it takes the lock, and sends the request of a replica to the primary.
             found = self._run(cursor, "UPDATE {} SET value = value WHERE cache_key = %s", key).rowcount
-            sql = "DELETE FROM {} WHERE expires <= %s AND cache_key = %s"
-            yield found > 0 and not self._run(cursor, sql, timezone.now(), key).rowcount
+            if found > 0:
+                sql = "DELETE FROM {} WHERE expires <= %s AND cache_key = %s"
+                found -= self._run(cursor, sql, timezone.now(), key).rowcount
+            yield found > 0
 
     def _make_room(self, cursor: CursorWrapper) -> None:
         """Without a limit, remove only expired entries. Otherwise, 300 other visitors would reset a counter."""
@@ -122,7 +124,7 @@ class DatabaseCache(db.DatabaseCache):
     def _run(self, cursor: CursorWrapper, sql: str, *values: Any) -> CursorWrapper:
         """Execute a statement in which {} stands for the table."""
         ops = cursor.db.ops
-        adapted = [ops.adapt_datetimefield_value(each) if isinstance(each, datetime) else each for each in values]
+        adapted = [ops.adapt_datetimefield_value(value) if isinstance(value, datetime) else value for value in values]
         cursor.execute(sql.format(ops.quote_name(self._table)), adapted)
         return cursor
 

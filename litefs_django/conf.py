@@ -50,8 +50,10 @@ def uses_litefs(database: Mapping[str, Any]) -> bool:
 
 @lru_cache
 def _is_litefs_engine(engine: str) -> bool:
-    if engine == ENGINE or not engine or engine.startswith("django.db.backends."):
-        return engine == ENGINE
+    if engine == ENGINE:
+        return True
+    if not engine or engine.startswith("django.db.backends."):
+        return False
     try:
         return hasattr(load_backend(engine).DatabaseWrapper, "is_on_litefs")
     except ImproperlyConfigured:  # Django reports it
@@ -61,7 +63,9 @@ def _is_litefs_engine(engine: str) -> bool:
 @lru_cache(maxsize=1)
 def read() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError, which lists all problems."""
-    names = {alias: each.get("NAME") for alias, each in databases().items() if not _is_in_memory_for_tests(alias, each)}
+    names = {
+        alias: entry.get("NAME") for alias, entry in databases().items() if not _is_in_memory_for_tests(alias, entry)
+    }
     if not hasattr(settings, "LITEFS"):
         hint = "Write LITEFS = {...} in the settings. For a single machine, LITEFS = {} is enough."
         raise SettingsError([SettingProblem("E005", "LITEFS", "is missing.", hint)])
@@ -107,7 +111,10 @@ def is_test_run() -> bool:
 
 
 def _is_called_by_test_runner() -> bool:
-    """Search the stack. An imported runner proves nothing: a page that lists all commands imports `testserver`."""
+    """Return True if a test runner is on the stack.
+
+    An imported runner proves nothing: a page that lists all commands imports `testserver`.
+    """
     wanted = [(module, function) for runner, module, function in _TEST_RUNNERS if runner in sys.modules]
     if not wanted:
         return False
@@ -139,14 +146,14 @@ def databases() -> dict[str, dict[str, Any]]:
 
 
 def database_files() -> dict[str, Any]:
-    """Return the NAME of each of these that is a file. Django's test runner replaces them by in-memory databases."""
+    """Return the NAME of each database on LiteFS, except those that Django's test runner has put into memory."""
     return {alias: database.get("NAME") for alias, database in databases().items() if not is_in_memory(database)}
 
 
 def unguarded_files() -> dict[str, Path]:
     """Return the path of each database that another ENGINE opens on a LiteFS mount."""
-    others = {alias: each for alias, each in settings.DATABASES.items() if not uses_litefs(each)}
-    return files_on_mounts({alias: each for alias, each in others.items() if "sqlite" in str(each.get("ENGINE"))})
+    others = {alias: entry for alias, entry in settings.DATABASES.items() if not uses_litefs(entry)}
+    return files_on_mounts({alias: entry for alias, entry in others.items() if "sqlite" in str(entry.get("ENGINE"))})
 
 
 def files_on_mounts(entries: Mapping[str, Mapping[str, Any]]) -> dict[str, Path]:
@@ -187,6 +194,8 @@ def prepare_tests() -> None:
 
 
 class _SecretURL(str):
+    """A string that hides its value in repr()."""
+
     def __repr__(self) -> str:
         return repr("*" * 20)
 
@@ -241,7 +250,7 @@ def settings_for_directories() -> str:
     litefs = {key: value for key, value in getattr(settings, "LITEFS", {}).items() if key not in _NOT_FOR_DIRECTORIES}
     values = {
         "LITEFS": litefs | {"FORWARDING": "forward"},
-        "DATABASES": {each.alias: {"ENGINE": ENGINE, "NAME": each.name} for each in read().databases},
+        "DATABASES": {entry.alias: {"ENGINE": ENGINE, "NAME": entry.name} for entry in read().databases},
         "ALLOWED_HOSTS": list(settings.ALLOWED_HOSTS),
     }
     return json.dumps(values, default=as_json)

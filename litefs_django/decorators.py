@@ -54,10 +54,10 @@ def never_repeat(view: View) -> View:
 
 @contextmanager
 def _only_once() -> Iterator[None]:
+    """Forbid a repeat of the request from here on. On a replica, stop it first, so that it is forwarded."""
     state = current_request.get()
     # The middleware does not see the mark of a method, or of a function that a view calls.
-    may_be_on_replica = state is not None and not state.is_write and not state.has_written
-    if state is not None and may_be_on_replica and not node.is_primary():
+    if state is not None and not state.is_write and not state.has_written and not node.is_primary():
         raise state.stop(OperationalError("Only the primary runs a function with @never_repeat."), StopReason.NODE)
     current_request.forbid_repeat()
     yield

@@ -81,7 +81,7 @@ class DatabaseStorage(SqliteStorage):
             yield _Cursor(cursor, self.initialize_schema)
 
     def close(self) -> None:
-        """Huey calls this before it forks: processes must not share a connection."""
+        """Close the connection. Huey calls this before it forks, because processes must not share one."""
         connection.close()
 
     def reserve(self) -> tuple[bytes | None, int | None]:
@@ -133,15 +133,16 @@ class DatabaseStorage(SqliteStorage):
         Return the receipt and the data of each task that waits to be repeated, and True if it was running until now.
         """
         locks = f"{self.name}.lock."
+        lock_values = [self.name, len(locks), locks]
         running = [self.name, _RUNNING]
-        self.sql("DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?", [self.name, len(locks), locks], True)
+        self.sql("DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?", lock_values, commit=True)
         query = "SELECT id, data, timestamp > 0 FROM schedule WHERE queue = ? AND timestamp IN (0, ?) ORDER BY id"
         found = self.sql(query, running, results=True)
-        self.sql("UPDATE schedule SET timestamp = 0 WHERE queue = ? AND timestamp = ?", running, True)
+        self.sql("UPDATE schedule SET timestamp = 0 WHERE queue = ? AND timestamp = ?", running, commit=True)
         return list(found)
 
     def mark_running(self, receipt: int) -> None:
-        self.sql("UPDATE schedule SET timestamp = ? WHERE id = ?", [_RUNNING, receipt], True)
+        self.sql("UPDATE schedule SET timestamp = ? WHERE id = ?", [_RUNNING, receipt], commit=True)
 
 
 class _Consumer(Consumer):

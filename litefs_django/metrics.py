@@ -110,6 +110,7 @@ def observe(histogram: Histogram, value: float, *labels: str) -> None:
 
 
 def update(change: Callable[[], None]) -> None:
+    """Call `change`, which updates a metric, and ignore its errors."""
     try:
         change()
     except BaseException as error:

@@ -56,7 +56,7 @@ def is_primary() -> bool:
 
 
 def _is_primary_without_settings() -> bool:
-    """A site that has only added the app may still have its databases on a LiteFS mount."""
+    """Ask the mount itself: a site that has only added the app may still have its databases on LiteFS."""
     try:
         return all(LiteFSMount(path.parent).is_primary(path.name) for path in conf.unguarded_files().values())
     except MountError:
@@ -259,6 +259,7 @@ def _has_reached(txid: int, using: str) -> bool:
 
 
 def _database_file(settings: LiteFSSettings) -> DatabaseFile:
+    """Return any database of the node. They all have the same role, mount and node file."""
     from litefs_django.db.backends.sqlite3.database_file import locate_database
 
     if not settings.databases:  # LiteFS reports its role even for a database that does not exist

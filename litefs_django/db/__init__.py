@@ -1,0 +1,1 @@
+"""The database backend, and what the app knows about a site's reads, writes and migrations."""

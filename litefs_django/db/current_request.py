@@ -332,6 +332,7 @@ def begin_view(alias: str, *, has_mode: bool = False) -> ViewTransaction | None:
 
 
 def end_transaction(alias: str) -> None:
+    """Record the end of the transaction that `begin_view` has begun."""
     if state := get():
         state.begun_without_lock.discard(alias)
 

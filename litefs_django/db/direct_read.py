@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -42,14 +42,21 @@ def read(
 def _read_copy(
     directory: Path, table: str, column: str, rows: Sequence[tuple[int, int]]
 ) -> list[tuple[int, bytes]] | None:
-    with suppress(OSError, sqlite3.Error):  # for example, the application's user has no access to DATA_PATH
-        with suppress(FileNotFoundError):
-            if (directory / "wal").stat().st_size:
-                return None
+    try:
+        if not _is_empty(directory / "wal"):
+            return None
         found = []
         with closing(sqlite3.connect(f"{(directory / 'database').as_uri()}?immutable=1", uri=True)) as copy:
             for row, number in rows:
                 with copy.blobopen(table, column, row, readonly=True) as blob:
                     found.append((number, blob.read()))
-        return found
-    return None
+    except (OSError, sqlite3.Error):  # for example, the application's user has no access to DATA_PATH
+        return None
+    return found
+
+
+def _is_empty(wal: Path) -> bool:
+    try:
+        return wal.stat().st_size == 0
+    except FileNotFoundError:
+        return True

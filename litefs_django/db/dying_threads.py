@@ -20,7 +20,7 @@ _errors: dict[threading.Thread, NotPrimaryError] = {}  # the last one of each th
 
 
 def watch(error: NotPrimaryError) -> None:
-    """Call this in the thread that is about to get the error."""
+    """Report to the supervisor if the error ends the current thread. Call this just before raising it."""
     thread = threading.current_thread()
     if thread is threading.main_thread() or not conf.is_enabled():
         return

@@ -36,7 +36,7 @@ class _Doubt(Exception):
 
 
 class Evidence:
-    """Create it before the reads, and call `find_doubt` after them."""
+    """Checks that the reads of one database are saved. Create it before them, and call `find_doubt` after them."""
 
     def __init__(self, file: DatabaseFile) -> None:
         self._file = file
@@ -85,6 +85,7 @@ class Evidence:
         return None if mount.lag() is None else mount.primary_name()
 
     def _confirm_replica(self, position: Position) -> None:
+        """Wait until the primary and its standbys have this position, in the same history. Raise _Doubt."""
         file = self._file
         peers = peers_from_settings(file.settings)
         if self._followed is None or self._followed not in peers.urls:
@@ -124,8 +125,11 @@ class Evidence:
 @contextmanager
 def confirmed_reads(aliases: Iterable[str]) -> Iterator[None]:
     """After the block, raise CommitOutcomeUnknown unless all that it has read from these databases is saved."""
-    databases: list[Any] = [connections[alias] for alias in aliases]
-    found = {each.alias: Evidence(each.database_file) for each in databases if getattr(each, "is_on_litefs", False)}
+    found = {}
+    for alias in aliases:
+        database: Any = connections[alias]
+        if getattr(database, "is_on_litefs", False):
+            found[alias] = Evidence(database.database_file)
     yield
     for alias, evidence in found.items():
         if doubt := evidence.find_doubt():

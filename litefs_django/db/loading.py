@@ -49,6 +49,7 @@ _left_loader: FrameType | None = None
 
 
 def is_loading() -> bool:
+    """Return True if the caller runs while Django loads the site."""
     loader = _find_frame(_LOADERS)
     return loader is not None and loader is not _left_loader
 
@@ -108,7 +109,7 @@ def run_command_without_site() -> None:
 
 
 def _run_and_exit(command: BaseCommand, argv: list[str]) -> NoReturn:
-    """Raise no exception, not even SystemExit: the site could catch it, and the command would run again."""
+    """Run the command, and end the process. The site could catch SystemExit, and the command would run again."""
     code = 1
     try:
         command.run_from_argv(argv)

@@ -66,10 +66,12 @@ def _choose_offset(moment: datetime, typed: str, abbreviation: str | None) -> da
     if (first.utcoffset() or timedelta()) < (second.utcoffset() or timedelta()):
         raise CommandError(f"{typed} does not exist in {moment.tzinfo}: the clocks were set forward.")
     choices = [first] if first.utcoffset() == second.utcoffset() else [first, second]
-    named = [each for each in choices if abbreviation is None or (each.tzname() or "").upper() == abbreviation.upper()]
+    named = choices
+    if abbreviation is not None:
+        named = [choice for choice in choices if (choice.tzname() or "").upper() == abbreviation.upper()]
     if len(named) == 1:
         return named[0]
-    forms = " or ".join(f"'{each.isoformat(' ')}'" for each in choices)
+    forms = " or ".join(f"'{choice.isoformat(' ')}'" for choice in choices)
     if named:
         raise CommandError(f"{typed} happened twice in {moment.tzinfo}, when the clocks were set back. Write {forms}.")
     raise CommandError(

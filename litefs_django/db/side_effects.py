@@ -109,17 +109,20 @@ def describe_mail(message: EmailMessage, depth: int = 8) -> str:
 
 
 def _describe(value: Any, depth: int) -> str:
-    """Never evaluate a lazy object, and leave out what differs between two attempts, such as addresses and times."""
+    """Return a text for the value, without what differs between two attempts, such as addresses and times.
+
+    This compares types instead of using isinstance(), which would evaluate a lazy object.
+    """
     kind = type(value)
     if issubclass(kind, (str, bytes, int, Decimal, UUID)):
         return repr(value)
     if issubclass(kind, EmailMessage):
         return describe_mail(value, depth)
     if depth and kind in (list, tuple):
-        return f"[{', '.join(_describe(each, depth - 1) for each in value)}]"
+        return f"[{', '.join(_describe(item, depth - 1) for item in value)}]"
     if depth and kind in (dict, set, frozenset):
         items = list(value.items() if kind is dict else value)
-        return f"[{', '.join(sorted(_describe(each, depth - 1) for each in items))}]"
+        return f"[{', '.join(sorted(_describe(item, depth - 1) for item in items))}]"
     if depth and kind in (FunctionType, MethodType, partial):
         return describe_call(value, depth - 1)
     if hasattr(kind, "_meta") and hasattr(kind, "pk"):

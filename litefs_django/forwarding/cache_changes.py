@@ -55,12 +55,13 @@ class _Change:
 
     @property
     def stores_data(self) -> bool:
-        """False for a deletion, and for a counter or a marker, which the site creates with add() and a number."""
+        """True if the view has stored data. A counter or a marker, created with add() and a number, is none."""
         if self.stored is _UNCHANGED or self.stored is _MISSING:
             return False
         return not self.later_increments and not (self.was_added and isinstance(self.stored, int))
 
     def undo(self) -> None:
+        """Restore the entry, but keep what other requests have changed since."""
         if self.stored is _UNCHANGED:
             self._subtract(self.increments)
             return
@@ -104,13 +105,13 @@ def _is_equal(current: Any, stored: Any) -> bool:
     return pickle.dumps(current) == pickle.dumps(loaded)
 
 
+@dataclass(slots=True)
 class _Recorder:
-    """Calls one method of a cache. Each public method has the parameters of that method in `BaseCache`."""
+    """Makes one `call` of a cache, and records its changes. Each public method has the parameters of `BaseCache`'s."""
 
-    def __init__(self, state: RequestState, cache: BaseCache, call: Callable[[], Any]) -> None:
-        self._state = state
-        self._cache = cache
-        self._call = call
+    state: RequestState
+    cache: BaseCache
+    call: Callable[[], Any]
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **more: Any
@@ -125,17 +126,17 @@ class _Recorder:
     ) -> Any:
         previous: Mapping[Any, Any] = {}
         with suppress(Exception):  # for example, an entry of a class that no longer exists
-            previous = self._cache.get_many(list(data), version=version)
-        result = self._call()
+            previous = self.cache.get_many(list(data), version=version)
+        result = self.call()
         for key, value in data.items():
             self._record(key, version, previous.get(key, _MISSING), value, timeout)
         return result
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **__: Any) -> Any:
-        is_added = self._call()
+        is_added = self.call()
         if is_added:
             self._record(key, version, _MISSING, value, timeout)
-            self._change(key, version).was_added = not _is_filling.get()
+            self._count_change(key, version).was_added = not _is_filling.get()
         return is_added
 
     def delete(self, key: Any, version: Any = None, *_: Any, **__: Any) -> Any:
@@ -143,12 +144,12 @@ class _Recorder:
 
     def delete_many(self, keys: Iterable[Any], version: Any = None, *_: Any, **__: Any) -> Any:
         if iter(keys) is keys:  # an iterator can be read only once
-            return self._call()
+            return self.call()
         return self.set_many(dict.fromkeys(keys, _MISSING), version=version)
 
     def incr(self, key: Any, delta: int = 1, version: Any = None, *_: Any, **__: Any) -> Any:
-        result = self._call()
-        change = self._change(key, version)
+        result = self.call()
+        change = self._count_change(key, version)
         if isinstance(change.stored, int):
             change.later_increments += delta
         elif change.stored is _UNCHANGED:
@@ -159,7 +160,7 @@ class _Recorder:
         return self.incr(key, -delta, version)
 
     def _record(self, key: Any, version: int | None, previous: Any, stored: Any, timeout: Any) -> None:
-        change = self._change(key, version)
+        change = self._count_change(key, version)
         if change.stored is _UNCHANGED:
             change.previous = previous
             change.timeout = timeout
@@ -167,9 +168,10 @@ class _Recorder:
         change.stored = _MISSING if timeout == 0 else stored
         change.later_increments = 0
 
-    def _change(self, key: Any, version: int | None) -> _Change:
-        name = id(self._cache), self._cache.make_key(key, version)
-        change: _Change = self._state.cache_changes.setdefault(name, _Change(self._cache, key, version))
+    def _count_change(self, key: Any, version: int | None) -> _Change:
+        """Return the record of this key, and count one more change in it."""
+        name = id(self.cache), self.cache.make_key(key, version)
+        change: _Change = self.state.cache_changes.setdefault(name, _Change(self.cache, key, version))
         change.count += 1
         return change
 
@@ -220,6 +222,8 @@ def _undo_all(changes: list[_Change]) -> None:
 
 
 def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method of a cache, so that it runs through `record`, a method of _Recorder."""
+
     @wraps(method)
     def wrapper(cache: BaseCache, *args: Any, **kwargs: Any) -> Any:
         state = current_request.get()
@@ -241,6 +245,8 @@ def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callab
 
 
 def _filling(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap get_or_set() or aget_or_set(), so that its add() does not count as a marker."""
+
     def fill(*args: Any, **kwargs: Any) -> Any:
         token = _is_filling.set(True)
         try:

@@ -29,6 +29,8 @@ _LONG = 64
 # The id is listed among the headers, in the form of a long value. Formats 6 and 7 take it for one that has changed on
 # the way, and refuse the request. So no node runs a request without storing its id.
 _DELIVERY = "litefs-django-delivery"
+# zlib's `wbits` for a stream without header and checksum, and with small buffers, which are faster to create.
+_RAW = -10
 
 
 class ChangedInTransit(Exception):
@@ -96,10 +98,6 @@ def _original(sealed: Any, received: str) -> str:
 
 def _digest(value: str) -> str:
     return hashlib.sha256(value.encode()).hexdigest()[:32]
-
-
-# A deflate stream without header and checksum, and with small buffers, which are faster to create.
-_RAW = -10
 
 
 def _compress(data: bytes) -> bytes:

@@ -19,7 +19,7 @@ RETRY_AFTER = "2"
 
 @dataclass(frozen=True, slots=True)
 class ErrorPage:
-    """`can_retry` adds Retry-After. It must be False if anything may have been saved."""
+    """One of the error responses. `can_retry` adds Retry-After, and must be False if anything may have been saved."""
 
     status: int
     title: str
@@ -76,7 +76,7 @@ UNKNOWN = ErrorPage(
     "No response in time",
     "Your changes may or may not have been saved. Check them before you try again.",
 )
-# The sender does not show this one, but asks the next primary (repeating.py).
+# The sender does not show this one, but asks the next primary (repeating.py). It is a copy, so that `is` can tell.
 OPEN = replace(UNKNOWN)
 SAVED = ErrorPage(
     502,

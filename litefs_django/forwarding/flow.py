@@ -159,10 +159,10 @@ class _Flow:
         self.lacks_clients_writes = False
         # True once the view has returned the response, unless a primary that has not responded may have run it, too.
         self.has_run_only_here = False
+        self.has_logged_error = False
         for name in receivers.have_written(original.request):
             original.side_effects.add(name)
         original.side_effects.can_travel = settings.forwarding == "forward"
-        self.has_logged_error = False
 
     @property
     def sender_can_repeat(self) -> bool:
@@ -176,6 +176,7 @@ class _Flow:
         return is_sent_again or self.forwarder.repeats.is_unanswered
 
     def respond(self) -> Steps[HttpResponseBase]:
+        """Choose the node, and return its response. Raise Abort or MalformedRequest."""
         if self.was_forwarded:
             # This verifies the signature and restores the client's path and headers, so it comes before their use.
             refusal = yield from receiving.accept(self.original, self.settings)
@@ -300,6 +301,7 @@ class _Flow:
             self.request = self.original.copy()
 
     def _next_attempt(self, lag: float) -> Steps[RequestState]:
+        """Return the state for the next run of the view on this node."""
         # Without the id, this attempt cannot tell what a silent primary has done: writes, hooks or mails.
         may_have_run = self.may_have_run_before and self.original.delivery is None
         defers_side_effects = may_have_run
@@ -328,6 +330,7 @@ class _Flow:
         return read_or_write.has_changed_session(self.request) and not node.is_primary()
 
     def _limit_stale_response(self, response: HttpResponseBase, state: RequestState, lag: float) -> Steps[None]:
+        """If the view may have read old data, keep its response out of caches and cookies."""
         if state.written:  # this node has become the primary
             return
         # In the second case, the view has been stopped before it could fill a shared cache.

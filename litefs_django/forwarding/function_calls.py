@@ -60,6 +60,7 @@ def _through_json(value: Any, problem: str) -> Any:
 
 
 def as_request(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> HttpRequest:
+    """Return the request that calls this function. Only this process can create one that passes `is_own`."""
     body = _signer().sign_object([name, args, kwargs]).encode()
     # A proxy in front of the primary may serve several sites.
     host = next((host.lstrip(".") for host in settings.ALLOWED_HOSTS if host and host != "*"), "localhost")
@@ -130,12 +131,13 @@ def _find(name: str) -> Callable[..., Any]:
 
 
 def _describe(error: Exception) -> dict[str, Any]:
+    """Return the exception as JSON, from which `result_of` raises it again."""
     try:
         args = json.loads(json.dumps(error.args))
     except (TypeError, ValueError):
         # ValidationError has lazy texts and nested errors.
         args = [getattr(error, "message_dict", None) or getattr(error, "messages", None) or str(error)]
-    classes = [(each.__module__, each.__qualname__) for each in type(error).__mro__]
+    classes = [(base.__module__, base.__qualname__) for base in type(error).__mro__]
     return {"classes": classes, "args": args, "traceback": "".join(format_exception(error))}
 
 

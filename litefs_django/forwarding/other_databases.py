@@ -22,6 +22,7 @@ T = TypeVar("T")
 
 
 def track_commits() -> None:
+    """Watch the statements of all current and later connections of other engines."""
     connection_created.connect(_add_wrapper, dispatch_uid=__name__)
     for connection in connections.all(initialized_only=True):
         _add_wrapper(connection)

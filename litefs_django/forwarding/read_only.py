@@ -41,6 +41,8 @@ _PAUSE = 0.02  # seconds between two checks of a position
 
 @sync_and_async_middleware
 class ReadOnlyMiddleware(StepMiddleware):
+    """Runs the requests that only read. All others get a response with MUST_WAIT."""
+
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
         cache_changes.track()

@@ -134,13 +134,16 @@ class PositionCookie:
             response[HEADER] = value
 
     def _changed_directories(self) -> list[str]:
-        """The view may have run a program that wrote a file, so any change on this node during the request counts."""
+        """Return the alias of the shared directories if any file has changed on this node during the request.
+
+        Each change counts, because the view may have run a program that wrote the file.
+        """
         settings = self._settings
         is_changed = settings.shared_directories and shared_mounts.has_changed_since(settings.run_path, self._began)
         return [DIRECTORIES_DATABASE.alias] if is_changed else []
 
     def _backlog_txid(self, alias: str) -> int:
-        """The shared directories may show a change that this node's LiteFS has not applied."""
+        """Return the TXID of a change that the shared directories show before LiteFS has applied it; otherwise 0."""
         return shared_mounts.backlog_txid(self._settings.run_path) if alias == DIRECTORIES_DATABASE.alias else 0
 
     def _set_cookie(self, response: HttpResponseBase, value: str) -> None:

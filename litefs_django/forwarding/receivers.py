@@ -44,13 +44,14 @@ _finished: ContextVar[tuple[HttpRequest | None, bool]] = ContextVar("litefs_djan
 
 
 def track() -> None:
+    """Guard the receivers of both signals, also those that are connected later."""
     _guard_receivers(request_started, _guard_start)
     _guard_receivers(request_finished, _guard_finish)
     request_started.connect(_forget_last_response)
 
 
 def _forget_last_response(**arguments: Any) -> None:
-    """A thread serves one request after another, and not each response comes from `watch`."""
+    """Reset `_finished`: a thread serves one request after another, and not each response comes from `watch`."""
     _finished.set((None, True))
 
 
@@ -60,10 +61,10 @@ def _guard_receivers(signal: Signal, guard: Guard) -> None:
         sync_receivers, async_receivers = type(signal)._live_receivers(signal, sender)
         if current_request.get() is not None:  # for a test client in a view, they are part of the view
             return sync_receivers, async_receivers
-        return (
-            [each if _never_writes(each) else partial(_call, guard, each) for each in sync_receivers],
-            [partial(_acall_all, guard, async_receivers)] if async_receivers else [],
-        )
+        guarded = [
+            receiver if _never_writes(receiver) else partial(_call, guard, receiver) for receiver in sync_receivers
+        ]
+        return guarded, [partial(_acall_all, guard, async_receivers)] if async_receivers else []
 
     signal._live_receivers = live_receivers  # type: ignore[method-assign]
 
@@ -99,6 +100,7 @@ def _until_stopped(state: RequestState) -> Iterator[None]:
 
 @contextmanager
 def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool]:
+    """Run a receiver of request_started now, or postpone it if it writes. Yield False if it must not run now."""
     variables = arguments.get("environ") or arguments.get("scope")
     if variables is None:  # the sender is no server
         yield True
@@ -169,6 +171,7 @@ def watch(response: HttpResponseBase, request: HttpRequest | None, *, may_write:
 
 @contextmanager
 def _guard_finish(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool]:
+    """Run a receiver of request_finished. Drop its write if this node cannot or must not save it."""
     # After a forwarded request, the same receiver writes on the primary.
     request, may_write = _finished.get()
     state = RequestState(None, may_write=may_write, skips_optional_writes=True, defers_side_effects=not may_write)

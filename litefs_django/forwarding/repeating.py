@@ -58,7 +58,7 @@ class Repeats:
 
     @property
     def is_possible(self) -> bool:
-        """False if the request was sent without an id, so its outcome cannot be checked."""
+        """True if the request was sent with an id. Otherwise, its outcome cannot be checked."""
         return bool(self._id)
 
     def next_delivery(self, primary: str) -> Delivery | None:
@@ -122,7 +122,7 @@ def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestSta
 
     Raise Abort if it must not run, and ForwardRequest if this node is not the primary.
     """
-    databases: list[Any] = [each for each in connections.all() if getattr(each, "is_on_litefs", False)]
+    databases: list[Any] = [entry for entry in connections.all() if getattr(entry, "is_on_litefs", False)]
     markers = [marker for database in databases for marker in request_ids.find_markers(database, delivery.id)]
     if not all(database.connection.is_writable for database in databases):
         raise state.stop(OperationalError("Only the primary can check whether the request is saved."), StopReason.NODE)

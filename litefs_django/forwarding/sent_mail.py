@@ -1,4 +1,4 @@
-"""A request that starts again does not send the same mail again."""
+"""Keeps a request that starts again from sending the same mail twice."""
 
 from __future__ import annotations
 
@@ -39,6 +39,8 @@ def _wrap(backend: Any) -> None:
 
 
 def _sending_once(send: Callable[..., int]) -> Callable[..., int]:
+    """Wrap send_messages(), so that it skips the mails of an earlier attempt, or leaves them to the next one."""
+
     @wraps(send)
     def wrapper(backend: BaseEmailBackend, *args: Any, **kwargs: Any) -> int:
         state = current_request.get()

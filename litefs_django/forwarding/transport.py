@@ -68,7 +68,10 @@ class OutgoingRequest:
 
     @property
     def can_confirm(self) -> bool:
-        """True if it may use CONFIRMS. Without a body it would run at once, and a tunnel exists to save round trips."""
+        """True if the request may use CONFIRMS.
+
+        Without a body, it would run as soon as its head arrives. And a tunnel exists to save such round trips.
+        """
         return self.body.length > 0 and self.identity is not None and self.tunnel is None
 
     def check_sent(self, headers: Mapping[str, str]) -> None:

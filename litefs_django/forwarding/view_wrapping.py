@@ -15,6 +15,8 @@ from litefs_django.db import current_request
 
 
 def with_context(view: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:
+    """Return a view that calls `view` inside a new `context()`."""
+
     async def acall(response: Any) -> Any:
         with context():
             return await response

@@ -170,7 +170,9 @@ class Wait:
 
 
 class OldPrimaryTimeout:
-    """Return True when called, once `has_successor` has returned True for OLD_PRIMARY_TIMEOUT seconds.
+    """Decides when a request stops waiting for a former primary. Call it repeatedly; it returns True to give up.
+
+    The time, OLD_PRIMARY_TIMEOUT, runs while `has_successor` returns True.
 
     `has_reacted` gets the time.monotonic() at which that began. If it is given, the request can be sent again, and
     waits only for SILENT_PRIMARY_TIMEOUT unless the function returns True.

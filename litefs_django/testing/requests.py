@@ -88,7 +88,7 @@ def _nodes_forward() -> bool:
 
 
 def _count_hooks() -> dict[str, int]:
-    return {each.alias: len(each.run_on_commit) for each in connections.all(initialized_only=True)}
+    return {connection.alias: len(connection.run_on_commit) for connection in connections.all(initialized_only=True)}
 
 
 def _clean_up(stopped: RequestState, earlier_hooks: Mapping[str, int]) -> None:
@@ -129,7 +129,7 @@ def _forwarding_functions(simulation: Simulation) -> AbstractContextManager[Any]
 
 
 def _prepare(handler: base.BaseHandler, prepared: set[base.BaseHandler]) -> None:
-    """A client that was used before has loaded its middleware without `convert_forward_requests`."""
+    """Load the middleware again: a client that was used before has done so without `convert_forward_requests`."""
     if handler not in prepared:
         handler.load_middleware(is_async=isinstance(handler, AsyncClientHandler))
         prepared.add(handler)

@@ -68,6 +68,7 @@ class Simulation:
             self._forwarded_count -= 1
 
     def execute(self, cursor: Any, sql: str, params: Any, run: Callable[[], Any]) -> Any:
+        """Return `run()`, which executes the statement, unless the simulated node would raise an error."""
         connection = cursor.db
         self.repair(connection)
         if connection.needs_rollback or not is_replicated(connection) or not _is_write(connection, sql, params):
@@ -108,7 +109,7 @@ class Simulation:
         self._raise_unknown(connection)
 
     def _has_changed_rows(self, connection: Any) -> bool:
-        """An UPDATE that finds no row commits nothing. save() begins with one if the object has a primary key."""
+        """Return False after an UPDATE that finds no row, which save() tries first if the object has a primary key."""
         earlier = self._earlier_changes.get(connection)
         return earlier is not None and connection.connection.total_changes > earlier
 
@@ -189,7 +190,10 @@ def _site_blocks(connection: Any) -> list[Any]:
 
 
 def is_replicated(connection: Any) -> bool:
-    """Without this app's ENGINE, each SQLite database counts: litefs_deploy sets the ENGINE only on the machines."""
+    """Return True if the database is on LiteFS in production.
+
+    Without this app's ENGINE, each SQLite database counts: litefs_deploy sets the ENGINE only on the machines.
+    """
     return bool(connection.alias in conf.databases() if conf.databases() else connection.vendor == "sqlite")
 
 

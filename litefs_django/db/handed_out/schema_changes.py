@@ -16,9 +16,10 @@ _RENAME = re.compile(r"\s*ALTER\s+TABLE\b.*\bRENAME\s+TO\b", re.IGNORECASE | re.
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
-    """Django alters a table by making a copy, dropping the table, and renaming the copy.
+    """A schema editor that never lets a table use an id again.
 
-    The copy would continue after its highest row, and so use the ids of undone rows again.
+    Django alters a table by making a copy, dropping the table, and renaming the copy. The copy would continue after its
+    highest row, and so use the ids of undone rows again.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -97,7 +98,7 @@ def finish_migrating(connection: Any) -> None:
 
 @contextmanager
 def _unlogged_cursor(connection: Any) -> Iterator[Any]:
-    """Tests that count the queries of a migration must find the same ones as with Django's backend."""
+    """Yield a cursor without the query log: tests that count queries must find the same as with Django's backend."""
     connection.ensure_connection()
     with connection.wrap_database_errors, closing(connection.make_cursor(connection.create_cursor())) as cursor:
         yield cursor

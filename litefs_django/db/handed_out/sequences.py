@@ -21,6 +21,7 @@ def counting_tables(cursor: Any) -> set[str]:
 
 
 def read(cursor: Any) -> dict[str, int]:
+    """Return the last id of each sequence, by its name."""
     if "sqlite_sequence" not in tables(cursor):
         return {}
     cursor.execute("SELECT name, max(CAST(seq AS integer)) FROM main.sqlite_sequence GROUP BY name")
@@ -35,7 +36,7 @@ def advance(cursor: Any, last_ids: Mapping[str, int]) -> None:
         cursor.execute("DROP TABLE main.litefs_sequence")
     for table, last in last_ids.items():
         cursor.execute("SELECT CAST(ifnull(seq, 0) AS integer) FROM main.sqlite_sequence WHERE name = %s", [table])
-        stored = [each for (each,) in cursor.fetchall()]
+        stored = [value for (value,) in cursor.fetchall()]
         highest = max([last, *stored])
         if not stored:
             cursor.execute("INSERT INTO main.sqlite_sequence VALUES (%s, %s)", [table, highest])

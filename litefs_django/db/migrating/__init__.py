@@ -1,0 +1,1 @@
+"""Runs each operation of a migration once, also after an interruption (DESIGN.md)."""

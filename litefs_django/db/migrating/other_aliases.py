@@ -48,7 +48,7 @@ class AliasGuard:
         self._run = run
         self._alias = alias
         self._thread = threading.current_thread()
-        self._watch = StatementWatch(self._execute, self._may_write_directly)
+        self._watch = StatementWatch(self._execute, self._permit_direct_write)
         # The other databases that also run this operation.
         self._rivals = [other for other in _migrated_besides(alias) if self._is_routed_to(other)]
         self._knows_alias = False  # True once the code has used the schema editor's connection
@@ -60,7 +60,7 @@ class AliasGuard:
         self._is_idle: dict[str, bool] = {}  # the results of the probes
 
     def run(self, schema_editor: BaseDatabaseSchemaEditor, *, may_skip: bool) -> None:
-        """Raise RepeatedMigration, also if the site's code has caught it.
+        """Run the operation. Raise RepeatedMigration if it was stopped, also if the site's code has caught that.
 
         With `may_skip`, return instead if the run for another database has done the same.
         """
@@ -145,8 +145,8 @@ class AliasGuard:
         self._has_written = True
         return statement.execute()
 
-    def _may_write_directly(self, target: str) -> bool:
-        """SQLite calls this while it compiles a statement, when no probe can run."""
+    def _permit_direct_write(self, target: str) -> bool:
+        """Decide on a write that bypasses Django's cursors. SQLite is compiling it, so no probe can run now."""
         if self._probed:
             self._is_idle[self._probed] = False
             return False
@@ -171,7 +171,10 @@ class AliasGuard:
         return not (is_repeatable or is_upload)
 
     def _rivals_for(self, target: str) -> list[str]:
-        """A plain `migrate` has priority: the other runs are stopped themselves, except the target's own."""
+        """Return the aliases whose runs could repeat this write.
+
+        A plain `migrate` has priority: the other runs are stopped themselves, except the target's own.
+        """
         return [target] if self._alias == DEFAULT_DB_ALIAS else self._rivals
 
     def _probe_rivals(self, target: str) -> bool:

@@ -77,10 +77,10 @@ def unfinished(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
 
 def describe_partly_unapplied(connection: BaseDatabaseWrapper) -> str:
     """Return an error with its fix if a migration of this release is partly unapplied; otherwise ""."""
-    for name, each in unfinished(connection).items():
-        if each.is_backwards and name in map(".".join, MigrationLoader(None).disk_migrations):
+    for name, record in unfinished(connection).items():
+        if record.is_backwards and name in map(".".join, MigrationLoader(None).disk_migrations):
             return (
-                f"Migration {each.describe(name)}. Finish the rollback with `litefs_deploy rollback`. Or "
+                f"Migration {record.describe(name)}. Finish the rollback with `litefs_deploy rollback`. Or "
                 f"{how_to_give_up(connection.alias, name, is_backwards=True)}."
             )
     return ""
@@ -92,7 +92,7 @@ def correct(connection: BaseDatabaseWrapper, name: str, digest: str, count: int)
     if is_backwards and digest == _UNDONE:
         delete(connection, name)
     else:
-        save(connection, name, Progress(count, False, digest, is_backwards))
+        save(connection, name, Progress(count, digest=digest, is_backwards=is_backwards))
 
 
 def save(connection: BaseDatabaseWrapper, name: str, progress: Progress) -> None:

@@ -34,12 +34,12 @@ class StatementWatch:
     """Calls `execute` in place of each statement of Django's cursors.
 
     executescript() and the methods of SQLite's own connection bypass those. Their writes fail unless
-    `may_write_directly` returns True for the alias.
+    `permit_direct_write` returns True for the alias.
     """
 
-    def __init__(self, execute: Callable[[Statement], Any], may_write_directly: Callable[[str], bool]) -> None:
+    def __init__(self, execute: Callable[[Statement], Any], permit_direct_write: Callable[[str], bool]) -> None:
         self._execute = execute
-        self._may_write_directly = may_write_directly
+        self._permit_direct_write = permit_direct_write
         self._state = _ThreadState()
         self._undo = ExitStack()
 
@@ -88,7 +88,7 @@ class StatementWatch:
         is_internal = (action, table) == (sqlite3.SQLITE_UPDATE, "sqlite_master")
         if self._state.is_executing or action not in _CHANGES or is_internal:
             return sqlite3.SQLITE_OK
-        is_allowed = self._may_write_directly(alias)
+        is_allowed = self._permit_direct_write(alias)
         return sqlite3.SQLITE_OK if is_allowed else sqlite3.SQLITE_DENY
 
 

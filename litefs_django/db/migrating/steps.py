@@ -112,6 +112,7 @@ class Steps:
         return found.touched < len(self._digests) and found.digest in (self._digests[found.touched], self._file_digest)
 
     def can_continue(self, found: Progress) -> bool:
+        """Return True if the record fits this migration, and no operation would run twice without permission."""
         if not self.is_described_by(found):
             return False
         if not found.is_begun:
@@ -151,7 +152,10 @@ class Steps:
             raise UncertainMigration(f"Another process has changed migration {self._name}. Run the command again.")
 
     def _check_others(self) -> None:
-        """An unfinished migration of the app may be this one under an earlier name, or share its tables."""
+        """Raise UncertainMigration if another migration of the app is unfinished.
+
+        That one may be this migration under an earlier name, or share its tables.
+        """
         for name, found in self._unfinished.items():
             if name != self._name and name.partition(".")[0] == self._migration.app_label and found.touched:
                 other_fix = progress.how_to_give_up(self._connection.alias, name, is_backwards=found.is_backwards)
@@ -220,11 +224,13 @@ class _Wrapped(Operation):
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         self._operation.state_forwards(app_label, state)
 
-    def database_forwards(self, app_label: str, editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
-        self._runner(editor, lambda chosen: self._operation.database_forwards(app_label, chosen, *states))
+    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        self._runner(schema_editor, lambda editor: self._operation.database_forwards(app_label, editor, *states))
 
-    def database_backwards(self, app_label: str, editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
-        self._runner(editor, lambda chosen: self._operation.database_backwards(app_label, chosen, *states))
+    def database_backwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState
+    ) -> None:
+        self._runner(schema_editor, lambda editor: self._operation.database_backwards(app_label, editor, *states))
 
 
 def _skip(schema_editor: BaseDatabaseSchemaEditor, run: Run) -> None:

@@ -102,7 +102,7 @@ class ChangeDetector:
             with suppress(OSError):  # LiteFS has stopped
                 os.close(descriptor)
 
-    def has_new_log(self) -> bool:
+    def detect_new_log(self) -> bool:
         """True if the WAL was emptied since the last call. LiteFS empties it before it follows another primary."""
         seen = self._seen
         if seen is None:
@@ -134,8 +134,8 @@ class ChangeDetector:
         is_too_far = self._index is not None and transactions > state.changes - seen.changes + 1
         return transactions <= 0 or is_too_far
 
-    def is_replaced(self) -> bool:
-        """True if a replica has received a snapshot, or SQLite has kept old pages. May raise sqlite3.Error."""
+    def detect_replacement(self) -> bool:
+        """True if a replica has got a snapshot since the last call, or SQLite has old pages. Raise sqlite3.Error."""
         if self._seen is None or self._read_state() == self._seen:
             return False
         if self.has_jumped():

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 
 def run_once(hook: Callable[[], object]) -> Callable[[], object]:
+    """Return a hook that is skipped if an earlier attempt of the current request has run it."""
     state = current_request.get()
     if state is None or not state.tracks_side_effects:
         return hook

@@ -29,6 +29,7 @@ from litefs_django.exceptions import NotPrimaryError
 _OPTIONAL = {"optimize", "wal_checkpoint"}
 # Errors that do not depend on the content of the database. Checking it would fail in the same way.
 _NOT_READ = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_INTERRUPT}
+_SCRIPT_ROWS = 1000  # rows at a time that executescript() fetches and discards
 
 _DESCRIPTION: Any = sqlite3.Cursor.description
 
@@ -225,7 +226,7 @@ class GuardedCursor(sqlite3.Cursor):
             with closing(GuardedCursor(connection)) as cursor:
                 for statement in split_script(script):
                     cursor.execute(statement)
-                    while cursor.fetchmany(1000):
+                    while cursor.fetchmany(_SCRIPT_ROWS):
                         pass
 
         def restore() -> None:

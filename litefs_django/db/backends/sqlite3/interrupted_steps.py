@@ -12,6 +12,8 @@ from django.db.utils import Error
 
 
 class InterruptibleWrapper(base.DatabaseWrapper):
+    """Django's connection, which leaves no transaction open if an exception interrupts atomic()."""
+
     _thread_sharing_count: int
     # True if the connection was opened on LiteFS. The settings cannot tell: Django's test runner changes NAME later.
     _is_guarded = False
@@ -22,7 +24,7 @@ class InterruptibleWrapper(base.DatabaseWrapper):
         return self._thread_sharing_count > 0
 
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
-        """An outermost atomic() block begins and ends with this method."""
+        """Roll back if the beginning or the end of an outermost atomic() block is interrupted. Both call this."""
         begins = force_begin_transaction_with_broken_autocommit and not self._is_in_transaction()
         try:
             if autocommit and sys.exception() is not None and self._is_beside_atomic():

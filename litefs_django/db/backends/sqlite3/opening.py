@@ -108,6 +108,7 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
 
 
 def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
+    """Open and prepare a connection, as the `factory` of sqlite3.connect(). Explain the errors that LiteFS causes."""
     database_file: DatabaseFile = kwargs["database_file"]
     try:
         for _ in range(_RETRIES):
@@ -231,6 +232,7 @@ _devices: dict[tuple[Path, int | None], int] = {}
 
 
 def _mounted_device(database_file: DatabaseFile, generation: int | None) -> int:
+    """Return the st_dev of the mount. Raise OperationalError with the reason if there is none."""
     mount_path = database_file.settings.mount_path
     device = _devices.get((mount_path, generation)) or database_file.mount.device()
     if device is not None:

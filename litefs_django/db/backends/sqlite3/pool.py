@@ -97,13 +97,16 @@ def take(key: Hashable) -> Entry | None:
             return None
         # A stale connection raises an error.
         with suppress(sqlite3.Error):
-            if run_locked(entry.connection.reads.statement_lock, _is_like_new, entry):
+            if run_locked(entry.connection.reads.statement_lock, _prepare_reuse, entry):
                 return entry
         entry.connection.close()
 
 
-def _is_like_new(entry: Entry) -> bool:
-    """Return False if the schema or its statistics have changed. Raise sqlite3.Error if the connection is stale."""
+def _prepare_reuse(entry: Entry) -> bool:
+    """Reserve the connection for a request, unless the schema or its statistics have changed. Then return False.
+
+    Raise sqlite3.Error if the connection is stale.
+    """
     connection = entry.connection
     _check_role(connection)
     connection.prepare_read()

@@ -156,10 +156,10 @@ class RoleTracker:
             if self.changes.file.is_deleted():
                 self.mark_unusable(Change.DELETION)
             elif not self.is_writable:
-                if self.changes.is_replaced():
+                if self.changes.detect_replacement():
                     self.mark_unusable(Change.SNAPSHOT)
             else:
-                has_new_log = self.changes.has_new_log()
+                has_new_log = self.changes.detect_new_log()
                 if has_new_log and self._has_left_role():
                     self.mark_unusable(Change.ROLE)
         except OSError:

@@ -49,7 +49,7 @@ def check_statement(connection: ConnectionGuards, sql: str, parameters: Any) -> 
 
 
 def _check_pragma(connection: ConnectionGuards, pragma: Pragma, sql: str) -> tuple[StatementKind, str]:
-    """Do the same for a PRAGMA. To ignore it, only read its value, as SQLite does if it cannot set one."""
+    """Return a PRAGMA's kind and SQL. To ignore it, only read its value, as SQLite does if it cannot set one."""
     if pragma.name == "incremental_vacuum":
         if connection.setup.is_complete:
             raise _as_shrinking_error("PRAGMA incremental_vacuum")
@@ -108,7 +108,7 @@ def _may_write(connection: ConnectionGuards, sql: str, parameters: Any) -> bool:
 
 
 def _explains_write(connection: ConnectionGuards, sql: str, parameters: Any, **options: bool) -> bool | None:
-    """Return None if SQLite raises an error. Running the statement will raise the same."""
+    """Return True if EXPLAIN shows a write; None after an error, which running the statement will raise again."""
     try:
         return sql_parser.explains_write(_fetch(connection, f"EXPLAIN {sql}", parameters), **options)
     except sqlite3.Error:
@@ -116,8 +116,9 @@ def _explains_write(connection: ConnectionGuards, sql: str, parameters: Any, **o
 
 
 def _as_shrinking_error(statement: str) -> sqlite3.NotSupportedError:
-    """LiteFS fails in a commit that shrinks a database by 256 pages, and in all later ones (v0.5.14, db.go, checksum).
+    """Return the error for a statement that would make the database smaller.
 
+    LiteFS fails in a commit that shrinks a database by 256 pages, and in all later ones (v0.5.14, db.go, checksum).
     SQLite ignores that, and acknowledges them.
     """
     return sqlite3.NotSupportedError(

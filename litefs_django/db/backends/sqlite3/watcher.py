@@ -78,12 +78,13 @@ class Watcher:
 
     def _find_stale_roles(self) -> set[RoleTracker]:
         # `is_stale` can wait for LiteFS. Hold no reference to a connection meanwhile, so that the pool can keep it.
-        roles = [each.role for each in self._open_connections()]
+        roles = [connection.role for connection in self._open_connections()]
         return {role for role in roles if role.is_stale()}
 
     def check(self) -> None:
+        """Do one round of the thread's work."""
         stale = self._find_stale_roles()
-        for connection in [each for each in self._open_connections() if each.role in stale]:
+        for connection in [opened for opened in self._open_connections() if opened.role in stale]:
             run_locked(self.mutex, connection.closer.close_if_idle)
         for lock in read_lock.open_locks():
             lock.close_if_deleted()
@@ -95,7 +96,7 @@ class Watcher:
         run_locked(self.mutex, pool.close_surplus)
 
     def _check_reads(self) -> None:
-        reads = [each.reads for each in self._open_connections()]
+        reads = [connection.reads for connection in self._open_connections()]
         until_long = self._long_reads.report(reads)
         if self._loop is not None:
             # Other readers wait for a read until it is reported as long.
@@ -104,8 +105,8 @@ class Watcher:
 
     def _release_stray_locks(self, file: DatabaseFile, device: int) -> None:
         """Pause all readers of the database, so that none takes a lock meanwhile. If one is busy, do nothing."""
-        connections = [each for each in self._open_connections(file.path) if each.role.device == device]
-        locks = [each.reads.statement_lock for each in connections]
+        connections = [opened for opened in self._open_connections(file.path) if opened.role.device == device]
+        locks = [connection.reads.statement_lock for connection in connections]
         locks.append(read_lock.shared_read_lock(file.path, device, file.node_file).mutex)
         deadline = time.monotonic() + _STATEMENT_TIMEOUT
         with ExitStack() as stack:
@@ -117,7 +118,7 @@ class Watcher:
 
     def has_deleted(self, file: DatabaseFile, device: int) -> bool:
         """True if this process still has a deleted database of this name open."""
-        roles = [each.role for each in self._open_connections(file.path)]
+        roles = [connection.role for connection in self._open_connections(file.path)]
         if any(role.device == device and role.changes.file.is_deleted() for role in roles):
             return True
         return read_lock.shared_read_lock(file.path, device, file.node_file).is_deleted()

@@ -1,0 +1,1 @@
+"""Makes reads fast, and keeps them from blocking replication."""

@@ -222,6 +222,7 @@ class LongReads:
         return seconds
 
     def check(self, connections: list[OpenReads]) -> None:
+        """Cancel the long reads of these connections if they have blocked replication for too long, or all writes."""
         if self._settings.max_replication_wait == math.inf:
             return
         reads = []

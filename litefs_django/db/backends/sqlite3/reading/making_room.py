@@ -26,6 +26,8 @@ _FILES_PAUSE = 0.1  # at the beginning of each such cycle; the queries for files
 _FIRST_SLEEP = 0.0005
 _LAST_SLEEP = 0.005
 
+_SLEEP_GROWTH = 1.1  # the factor from one sleep to the next
+
 
 def is_pause(waited: float, since_futile: float) -> bool:
     """Return True if new reads wait now, although no write waits for this node.
@@ -70,7 +72,7 @@ class Room:
         sleep = _FIRST_SLEEP
         while self._is_pause(is_transaction) and time.monotonic() < deadline:
             time.sleep(sleep)
-            sleep = min(1.1 * sleep, _LAST_SLEEP)
+            sleep = min(_SLEEP_GROWTH * sleep, _LAST_SLEEP)
 
     def _is_pause(self, is_transaction: bool) -> bool:
         readers_file = self._readers_file

@@ -1,0 +1,1 @@
+"""Locks, commits and confirms writes. transaction.py is the place to start."""

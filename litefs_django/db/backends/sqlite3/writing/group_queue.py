@@ -237,7 +237,8 @@ class GroupQueue:
                 if len(taken) > 1:
                     metrics.observe_duration(metrics.writer_lock_wait, statement.began, self._alias)
                 statement.result = connection.run(statement.sql, statement.parameters, statement.markers)
-            is_usable = self._commit(connection, [each for each in taken if each.result is not None])
+            members = [member for member in taken if member.result is not None]
+            is_usable = self._commit(connection, members)
         finally:
             if is_usable and time.monotonic() < connection.opened_at + _LIFETIME:
                 _unused[self] = connection
@@ -252,7 +253,7 @@ class GroupQueue:
             return True
         outcome: Commit | CommitOutcomeUnknown | None
         try:
-            outcome = connection.commit([each.request for each in members], time.monotonic() - members[0].began)
+            outcome = connection.commit([member.request for member in members], time.monotonic() - members[0].began)
         except CommitOutcomeUnknown as error:
             outcome = error
         except BaseException as error:

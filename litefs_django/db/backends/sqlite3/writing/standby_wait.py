@@ -46,6 +46,7 @@ def pauses(database_file: DatabaseFile, first: float = _SHORTEST_PAUSE) -> Itera
 
 
 def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
+    """Return once `is_received` returns True. There is no timeout: that function raises NotOnStandby instead."""
     for pause in pauses(database_file):
         if is_received():
             return
@@ -53,7 +54,7 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
-    """Return once `is_received` returns True."""
+    """Return once the standby has received this transaction. Raise NotOnStandby."""
     # The lease process wakes this thread, so the pauses can be long. Green threads have to poll.
     first_pause = _SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE
     for pause in pauses(database_file, first=first_pause):
