@@ -19,13 +19,12 @@ MAX_EFFECTS = 200
 
 
 class SideEffects:
-    """Counts completed actions by a digest of their name. `done` is the str() of another instance.
+    """Counts completed actions by a digest of their name. `done` is the str() of another instance."""
 
-    `can_travel` is False if the next attempt cannot get this record, as after a redirect.
-    """
+    # False if the next attempt cannot get this record, as after a redirect.
+    can_travel = True
 
-    def __init__(self, done: str = "", *, can_travel: bool = True) -> None:
-        self.can_travel = can_travel
+    def __init__(self, done: str = "") -> None:
         self._done = Counter[str]()
         self._to_skip = Counter[str]()
         self.merge(done)

@@ -169,12 +169,8 @@ def _create(path: str) -> None:
 
 
 def _remove_expired(directory: Path) -> None:
-    try:
-        periods = list(directory.iterdir())
-    except FileNotFoundError:
-        # This node has not recorded any request yet.
-        return
-    for period in periods:
+    # Unlike iterdir(), glob() accepts a missing directory, as before the first request.
+    for period in directory.glob("*"):
         end = (int(period.name) + 1) * PERIOD_LENGTH
         if end < time.time():
             shutil.rmtree(period, ignore_errors=True)

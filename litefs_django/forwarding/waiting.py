@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.forwarding import turns
@@ -169,26 +170,25 @@ class Wait:
             self._turn = None
 
 
+@dataclass
 class OldPrimaryTimeout:
     """Decides when a request stops waiting for a former primary. Call it repeatedly; it returns True to give up.
 
-    The time, OLD_PRIMARY_TIMEOUT, runs while `has_successor` returns True.
-
-    `has_reacted` gets the time.monotonic() at which that began. If it is given, the request can be sent again, and
-    waits only for SILENT_PRIMARY_TIMEOUT unless the function returns True.
+    OLD_PRIMARY_TIMEOUT runs while `has_successor` returns True. `has_reacted` gets the time.monotonic() at which that
+    began. If it is given, the request can be sent again, and waits only for SILENT_PRIMARY_TIMEOUT unless the function
+    returns True.
     """
 
-    def __init__(self, has_successor: Callable[[], bool], has_reacted: Callable[[float], bool] | None = None) -> None:
-        self._has_successor = has_successor
-        self._has_reacted = has_reacted
-        self._since: float | None = None
+    has_successor: Callable[[], bool]
+    has_reacted: Callable[[float], bool] | None = None
+    _since: float | None = None
 
     def __call__(self) -> bool:
-        if not self._has_successor():
+        if not self.has_successor():
             self._since = None
             return False
         if self._since is None:
             self._since = time.monotonic()
-        is_silent = self._has_reacted is not None and not self._has_reacted(self._since)
+        is_silent = self.has_reacted is not None and not self.has_reacted(self._since)
         timeout = SILENT_PRIMARY_TIMEOUT if is_silent else OLD_PRIMARY_TIMEOUT
         return time.monotonic() >= self._since + timeout

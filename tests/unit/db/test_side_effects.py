@@ -42,4 +42,6 @@ def test_the_next_node_skips_each_effect_as_often_as_it_was_done() -> None:
     for number in range(MAX_EFFECTS):
         second.add(str(number))
     assert second.forbid_forwarding
-    assert SideEffects(str(first), can_travel=False).forbid_forwarding
+    redirected = SideEffects(str(first))
+    redirected.can_travel = False
+    assert redirected.forbid_forwarding

@@ -104,7 +104,9 @@ def test_a_stopped_attempt_sends_no_mail(mailoutbox: list[EmailMessage]) -> None
 def test_nothing_is_deferred_after_a_commit() -> None:
     """A replica that redirects has written to PostgreSQL, so the request cannot start again."""
     hook = Mock()
-    with attempt(SideEffects(can_travel=False)) as state:
+    redirected = SideEffects()
+    redirected.can_travel = False
+    with attempt(redirected) as state:
         state.defers_side_effects = state.has_written = True
         run_once(hook)()
     assert hook.called

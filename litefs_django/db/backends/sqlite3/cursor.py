@@ -21,7 +21,6 @@ from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify
 from litefs_django.db.backends.sqlite3.statement_checks import check_statement
 from litefs_django.db.backends.sqlite3.writing.group_connection import Result
 from litefs_django.db.backends.sqlite3.writing.group_queue import Statement, is_portable
-from litefs_django.db.backends.sqlite3.writing.transaction import State
 from litefs_django.db.log import logger
 from litefs_django.exceptions import NotPrimaryError
 
@@ -369,7 +368,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
             return False
         if setup.is_custom or not setup.is_complete or self.row_factory or connection.text_factory is not str:
             return False
-        if connection.transaction.state is not State.WRITABLE:
+        if not connection.transaction.is_idle or not connection.is_writable:
             return False
         # Until its last row is fetched, a query keeps the connection from seeing the commits of another one.
         for reference in connection.reads.cursors.copy():

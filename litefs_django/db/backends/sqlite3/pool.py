@@ -18,7 +18,6 @@ from pathlib import Path
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
-from litefs_django.db.backends.sqlite3.writing.transaction import State
 
 _MAX_UNUSED = 10  # per database, once the pool has _MANY connections: each needs several file descriptors
 _MANY = 48  # unused connections in all; a busy server needs one for each thread, or it keeps opening new ones
@@ -71,7 +70,7 @@ def keep(entry: Entry) -> bool:
     if is_full or connection.is_inherited or connection.setup.is_custom:
         return False
     try:
-        if connection.in_transaction or connection.transaction.state not in (State.READ_ONLY, State.WRITABLE):
+        if connection.in_transaction or not connection.transaction.is_idle:
             return False
         run_locked(connection.reads.statement_lock, connection.setup.undo_receivers)
         connection.counters.reset()

@@ -20,7 +20,6 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from enum import Enum, auto
 from functools import partial
 from traceback import walk_stack
 from typing import TypeVar
@@ -47,17 +46,6 @@ from litefs_django.exceptions import NotPrimaryError
 T = TypeVar("T")
 
 
-class State(Enum):
-    """The rows of the table in DESIGN.md, "States of a transaction"."""
-
-    READ_ONLY = auto()
-    WRITABLE = auto()
-    WRITING = auto()
-    COMMITTING = auto()
-    WAITING_FOR_STANDBY = auto()
-    STALE = auto()
-
-
 class Transaction:
     """The current transaction of a connection. It writes under the writer lock, and commits under the commit lock."""
 
@@ -74,17 +62,14 @@ class Transaction:
         self._began_with_savepoint = False
 
     @property
-    def state(self) -> State:
-        """The state follows from the locks, so it is also right after a signal handler's exception."""
-        if self.locks.has_commit_lock:
-            return State.COMMITTING
-        if self.locks.has_writer_lock:
-            return State.WRITING
-        if self.confirmation.pending is not None:
-            return State.WAITING_FOR_STANDBY
-        if self._role.has_changed or self._role.is_unusable():
-            return State.STALE
-        return State.WRITABLE if self._role.is_writable else State.READ_ONLY
+    def is_idle(self) -> bool:
+        """True if the connection has no lock of ours, waits for no standby, and is not stale.
+
+        This follows from the locks, so it is also right after a signal handler's exception.
+        """
+        if self.locks.has_commit_lock or self.locks.has_writer_lock or self.confirmation.pending is not None:
+            return False
+        return not self._role.has_changed and not self._role.is_unusable()
 
     @property
     def has_written(self) -> bool:
