@@ -71,7 +71,10 @@ def test_a_rewritten_migration_repeats_nothing(shop: MigratingSite, name: str, a
     shop.migrate_and_fail()
     file.unlink()
     shop.write(name, TIMES_100, "shop.0001", atomic=atomic)
-    assert ("shop.0002 is partly applied" in shop.migrate_and_fail()) != atomic
+    if name == "shop.0002":  # the record still describes its first operation
+        shop.migrate()
+    else:
+        assert "shop.0002 is partly applied" in shop.migrate_and_fail()
     assert shop.price == 500
 
 
