@@ -20,11 +20,13 @@ View = Mapping[str, Mapping[str, int]]  # one machine's verdicts, by domain and 
 
 @dataclass(frozen=True, kw_only=True)
 class _File:
+    """A JSON file. Readers ignore unknown keys, because the machines may run different releases."""
+
     version: int = 1
 
     @classmethod
     def parse(cls, text: str | bytes) -> Self | None:
-        """Return None for a text that is not such a file."""
+        """Return the content of this JSON text; None if it is not such a file."""
         try:
             return from_json(cls, json.loads(text))
         except (ValueError, TypeError):
@@ -50,13 +52,13 @@ class Config(_File):
 
 @dataclass(frozen=True, kw_only=True)
 class _Expiring(_File):
-    """A file that all users of the machine can read. `expires` is a value of this machine's monotonic clock."""
+    """A file that counts only for a few seconds, so that nobody acts on the last one of a dead process."""
 
-    expires: float
+    expires: float  # by this machine's monotonic clock
 
     @classmethod
     def read_from(cls, path: Path) -> Self | None:
-        """Return None if the file is unreadable, invalid or expired."""
+        """Return the file's content; None if it is unreadable, invalid or expired."""
         try:
             found = cls.parse(path.read_bytes())
         except OSError:
@@ -64,6 +66,7 @@ class _Expiring(_File):
         return found if found and time.monotonic() < found.expires else None
 
     def write_to(self, path: Path) -> None:
+        """Replace the file atomically. All users may read it, because the node and the service have their own."""
         part = path.with_name(f".{path.name}")
         part.write_text(self.as_text())
         part.chmod(0o644)
@@ -72,21 +75,22 @@ class _Expiring(_File):
 
 @dataclass(frozen=True, kw_only=True)
 class Briefing(_Expiring):
-    """layout.DNS_BRIEFING, from the node to the service. `views` are those of the other machines, by name."""
+    """layout.DNS_BRIEFING, from the node to the service."""
 
     may_change: bool
-    views: Mapping[str, View]
+    views: Mapping[str, View]  # of the other machines, by name
 
 
 @dataclass(frozen=True, kw_only=True)
 class State(_Expiring):
-    """layout.DNS_STATE, from the service. Only the machine that changes the records has `records` and `unsettled`."""
+    """layout.DNS_STATE, from the service to the node and the other machines."""
 
     view: View
     addresses: Sequence[str] = ()  # of all machines
     problems: Sequence[Problem] = ()
+    # Only the machine that changes the records has these two.
     records: Mapping[str, Sequence[Record]] = field(default_factory=dict)  # by domain
-    unsettled: Sequence[str] = ()
+    unsettled: Sequence[str] = ()  # see plan.unsettled
 
 
 def may_change() -> bool:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 from litefs_django.deploy.errors import UnsuitableProvider
@@ -20,7 +20,7 @@ _TEST_RECORDS = (Record("A", "192.0.2.1"), Record("A", "192.0.2.2"))  # reserved
 
 
 def inspect(session: Session) -> Sequence[Record]:
-    """Return the domain's records, with its CNAME. Raise ProviderError if visitors get others. Change nothing."""
+    """Return the domain's records, with its CNAME. Raise UnsuitableProvider if visitors get others."""
     domain = session.domain
     aliases = session.list("CNAME")
     answers = session.ask_name_servers()
@@ -41,6 +41,7 @@ def inspect(session: Session) -> Sequence[Record]:
 
 
 def _uses_wildcard(session: Session) -> bool:
+    """Return True if the domain has no records of its own, and the name servers answer from a wildcard."""
     name = session.domain.name
     if session.records or name == session.domain.zone:
         return False
@@ -48,7 +49,7 @@ def _uses_wildcard(session: Session) -> bool:
 
 
 def unused_name(zone: str) -> str:
-    """Return a name for `prove`. A name below a site's domain would stop a wildcard from matching that domain."""
+    """Return a name for tests. A name below a site's domain would stop a wildcard from matching that domain."""
     return f"{secrets.token_hex(4)}.litefs-test.{zone}"
 
 
@@ -57,44 +58,56 @@ def routine_name(domain: str, zone: str) -> str:
     return f"{hashlib.sha256(domain.encode()).hexdigest()[:8]}.litefs-test.{zone}"
 
 
-def prove(session: Session, ttl: int) -> None:
+def prove(session: Session) -> None:
     """On an unused name, add two addresses and remove one, as the machines will. Then remove the other one."""
     first, second = _TEST_RECORDS
     with _cleaning_up(session):
         session.add([first, second])
-        _expect(session, [first, second], ttl)
+        _expect(session, [first, second])
         session.remove([first])
-        _expect(session, [second], ttl)
+        _expect(session, [second])
         session.remove([second])
 
 
-def prove_token(session: Session) -> None:
-    """On an unused name, add an address and remove it. A provider may grant these two rights separately."""
-    record = _TEST_RECORDS[0]
+def prove_token(session: Session, verdicts: Verdicts, spare_name: str) -> None:
+    """Show that the token may write: rewrite a machine's record, or else add and remove an address of `spare_name`."""
+    if session.rewrite(verdicts):
+        return
+    spare = session.for_name(spare_name)
+    with _cleaning_up(spare):
+        _remove_test_record(spare)  # that of an interrupted test
+        # A provider may grant the rights to add and to remove separately.
+        spare.add(_TEST_RECORDS[:1])
+        _remove_test_record(spare)
 
-    def remove() -> None:
-        # A name server also lists the addresses of a wildcard, which cannot be removed here.
-        session.remove([each for each in session.records if each.address == record.address])
 
-    with _cleaning_up(session):
-        remove()
-        session.add([record])
-        remove()
+def _remove_test_record(session: Session) -> None:
+    # A name server also lists the addresses of a wildcard, which cannot be removed here.
+    session.remove([record for record in session.records if record.address == _TEST_RECORDS[0].address])
 
 
 @contextmanager
-def _cleaning_up(session: Session) -> Iterator[None]:
+def _undoing(undo: Callable[[], None], note: str) -> Iterator[None]:
+    """Call `undo` if the block fails. If that fails, too, add the note to the block's error."""
     try:
         yield
     except Exception as error:
         try:
-            session.remove(session.list("A"))
+            undo()
         except Exception:
-            error.add_note(f"Remove the records of {session.domain.name}, if any are left")
+            error.add_note(note)
         raise
 
 
-def _expect(session: Session, records: Sequence[Record], ttl: int) -> None:
+def _cleaning_up(session: Session) -> AbstractContextManager[None]:
+    """Remove the records of a name for tests if the block fails."""
+    note = f"Remove the records of {session.domain.name}, if any are left"
+    return _undoing(lambda: session.remove(session.list("A")), note)
+
+
+def _expect(session: Session, records: Sequence[Record]) -> None:
+    """Wait until all name servers give exactly these records. Raise UnsuitableProvider if their TTL is too long."""
+    ttl = session.domain.ttl
     answers = session.wait_until(lambda answers: not answers.differences(records), describe(records))
     longest = max(record.ttl or 0 for record in answers.records)
     if longest > ttl:
@@ -106,16 +119,11 @@ def _expect(session: Session, records: Sequence[Record], ttl: int) -> None:
 
 def adopt(session: Session, verdicts: Verdicts) -> None:
     """Give the domain the machines' addresses. Remove the old ones only once the name servers give the new ones."""
-    aliases = [each for each in session.list("CNAME") if each.address in verdicts]
+    aliases = [alias for alias in session.list("CNAME") if alias.address in verdicts]
     new = plan.additions(session.records, verdicts)
-    try:
+    note = "The old records could not be restored, so the domain may have no address now"
+    with _undoing(partial(_unpublish, session, aliases, new), note):
         _publish(session, aliases, verdicts)
-    except Exception as error:
-        try:
-            _undo(session, aliases, new)
-        except Exception:
-            error.add_note("The old records could not be restored, so the domain may have no address now")
-        raise
     old = plan.removals(session.records, verdicts)
     session.remove(old)
     if old and not session.domain.is_proxied:  # a certificate authority tries only one of the addresses
@@ -123,19 +131,21 @@ def adopt(session: Session, verdicts: Verdicts) -> None:
 
 
 def _publish(session: Session, aliases: Sequence[Record], verdicts: Verdicts) -> None:
+    """Add the machines' addresses, in the place of a CNAME or beside the old addresses."""
     domain = session.domain
     wanted = plan.additions([], verdicts)
     for alias in aliases:  # a name with a CNAME can have no other record
         session.change(partial(domain.replace, alias), wanted[0])
-    session.add(plan.additions([*session.records, *wanted[: len(aliases)]], verdicts))
+    replacements = wanted[: len(aliases)]  # the session's listing does not have them yet
+    session.add(plan.additions([*session.records, *replacements], verdicts))
     if not domain.is_proxied:
         session.wait_until(lambda answers: addresses_of(wanted) <= answers.everywhere, describe(wanted))
 
 
-def _undo(session: Session, aliases: Sequence[Record], new: Sequence[Record]) -> None:
-    """Restore the records, so that visitors do not write to two sites."""
-    added = [each for each in session.list("A", "AAAA") if each.address in addresses_of(new)]
-    if not aliases or session.list("CNAME"):
+def _unpublish(session: Session, aliases: Sequence[Record], new: Sequence[Record]) -> None:
+    """Undo `_publish`, however far it came, so that visitors do not write to two sites."""
+    added = [record for record in session.list("A", "AAAA") if record.address in addresses_of(new)]
+    if not aliases or session.list("CNAME"):  # no CNAME has to be restored
         session.remove(added)
     elif not added:
         session.change(session.domain.add, aliases[0])

@@ -6,7 +6,7 @@ import json
 import re
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote, quote_plus
@@ -15,58 +15,58 @@ from litefs_django.deploy.errors import ProviderError, UnsuitableProvider
 from litefs_django.deploy.records import handover
 from litefs_django.deploy.records.files import Config, may_change
 from litefs_django.deploy.records.plan import Record, Verdict, Verdicts
-from litefs_django.deploy.records.providers import open_domain
 from litefs_django.deploy.records.request import STEP_TIMEOUT, Job, Listing
 from litefs_django.deploy.records.session import PermitLost, Session, StartStep
 
-_OWNERS_CHANGES = ("prove", "adopt", "rewrite")
+_OWNERS_CHANGES = ("prove", "adopt", "rewrite")  # these jobs run on the owner's computer, which has no briefing
 _MAX_ERROR = 300  # characters
-_NOT_SECRET = re.compile(r".*(server|endpoint|entrypoint|zone_id)")
+_NOT_SECRET = re.compile(r".*(server|endpoint|entrypoint|zone_id)")  # names of options
 
 
-def run(job: Job, config: Config, name: str, verdicts: Verdicts, start_step: StartStep) -> dict[str, Any]:
-    """Return the records after the job, or an error without secrets."""
+def run(job: Job, config: Config, domain: str, verdicts: Verdicts, start_step: StartStep) -> dict[str, Any]:
+    """Run the job. Return a listing or an error, as the JSON values that `request.parse_result` reads."""
 
-    def open_session(name: str, zone: str) -> Session:
-        start_step(0)
-        return Session(open_domain(config, name, zone), start_step, lambda: job in _OWNERS_CHANGES or may_change())
+    def is_permitted() -> bool:
+        return job in _OWNERS_CHANGES or may_change()
 
+    zone = config.zones.get(domain, "")
+    name = handover.unused_name(zone) if job == "prove" else domain
     try:
-        zone = config.zones.get(name, "")
-        session = open_session(handover.unused_name(zone) if job == "prove" else name, zone)
-        records = _perform(job, session, verdicts, config.ttl, open_session)
+        session = Session(config, name, zone, start_step=start_step, is_permitted=is_permitted)
+        records = _perform(job, session, verdicts)
     except PermitLost:
         # Another machine continues the job. This one only reports what it has last seen.
         records = session.records
-    except Exception as error:
+    except Exception as error:  # each provider of dns-lexicon has its own exceptions
         return _as_result(error, config)
+    return asdict(Listing(session.domain.zone, records, session.domain.is_proxied, session.domain.replaces_at_once))
+
+
+def _perform(job: Job, session: Session, verdicts: Verdicts) -> Sequence[Record]:
+    """Take the steps of the job, and return the records afterwards."""
     domain = session.domain
-    return asdict(Listing(domain.zone, records, domain.is_proxied, domain.replaces_at_once))
-
-
-def _perform(
-    job: Job, session: Session, verdicts: Verdicts, ttl: int, open_session: Callable[[str, str], Session]
-) -> Sequence[Record]:
     match job:
         case "inspect":
             return handover.inspect(session)
         case "prove":
-            handover.prove(session, ttl)
+            handover.prove(session)
         case "adopt":
             handover.adopt(session, verdicts)
-            session.rewrite(verdicts, ttl)
-        case "sync" | "test":
+            session.rewrite(verdicts)
+        case "rewrite":
+            handover.prove_token(session, verdicts, handover.unused_name(domain.zone))
+        case "list":
+            pass  # a new session has listed the records
+        case "sync":
             session.sync(verdicts)
-    if job in ("rewrite", "test"):
-        has_written = session.rewrite(verdicts, ttl)
-        if not has_written:
-            zone = session.domain.zone
-            name = handover.routine_name(session.domain.name, zone) if job == "test" else handover.unused_name(zone)
-            handover.prove_token(open_session(name, zone))
+        case "test":
+            session.sync(verdicts)
+            handover.prove_token(session, verdicts, handover.routine_name(domain.name, domain.zone))
     return session.records
 
 
 def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
+    """Describe the error in one line without secrets, for the log and the site's status."""
     text = str(error) if isinstance(error, ProviderError) else f"{type(error).__name__}: {error}"
     retry_after = 0
     response = _find_http_response(error)
@@ -75,7 +75,7 @@ def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
         header = response.headers.get("Retry-After", "")
         if header.isdecimal():
             retry_after = int(header)
-    if not isinstance(error, ProviderError):
+    if not isinstance(error, ProviderError):  # only our own messages are known to be short and free of secrets
         words = _without_secrets(text, config).split()
         text = " ".join(words)[:_MAX_ERROR]
     text = ". ".join([text, *getattr(error, "__notes__", ())])
@@ -84,6 +84,7 @@ def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
 
 
 def _find_http_response(error: BaseException) -> Any:
+    """Return the response of the library requests that has caused the error, or None."""
     for candidate in (error, error.__cause__):
         response = getattr(candidate, "response", None)
         if hasattr(response, "status_code"):
@@ -92,34 +93,42 @@ def _find_http_response(error: BaseException) -> Any:
 
 
 def _without_secrets(text: str, config: Config) -> str:
-    """The site can read the error. Some providers have their token in the URL, or repeat it in a response."""
+    """Mask the credentials. Some providers have their token in the URL, or repeat it in a response."""
     values = [value for name, value in config.options.items() if not _NOT_SECRET.fullmatch(name)]
-    parts = {part for value in values for part in (value, *re.findall(r"[^:\s]{8,}", value))}
+    parts = set(values)
+    for value in values:
+        # A token such as ALGORITHM:NAME:SECRET may also appear in pieces.
+        parts.update(re.findall(r"[^:\s]{8,}", value))
     forms: set[str] = set()
     for part in parts:
         # In the text, the secret may be escaped for a URL, for Python or for JSON.
         forms.update([part, quote(part), quote_plus(part), repr(part)[1:-1], json.dumps(part)[1:-1]])
-    for form in sorted(filter(None, forms), key=len, reverse=True):
+    for form in sorted(filter(None, forms), key=len, reverse=True):  # a short form may be part of a longer one
         text = text.replace(form, "***")
     return text
 
 
 def _interrupt_once(number: int, frame: object) -> None:
-    """Let the job undo its changes."""
+    """Raise an exception, so that the job undoes its changes. The next alarm ends the process."""
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(STEP_TIMEOUT)
     raise ProviderError("timed out")
 
 
 def main() -> None:
+    """Read the order from stdin, and print the result as the last line: a provider may print others."""
     order = json.load(sys.stdin)
     config = Config.parse(order["config"])
     assert config is not None
     verdicts = {address: Verdict(number) for address, number in order["verdicts"].items()}
+
+    def start_step(extra_seconds: int) -> None:
+        # Without a handler, the alarm ends the process in any call.
+        signal.alarm(order["timeout"] + extra_seconds)
+
     if order["job"] in _OWNERS_CHANGES:
         signal.signal(signal.SIGALRM, _interrupt_once)
-    # Without a handler, the signal ends the process in any call.
-    result = run(order["job"], config, order["domain"], verdicts, lambda more: signal.alarm(order["timeout"] + more))
+    result = run(order["job"], config, order["domain"], verdicts, start_step)
     sys.stdout.write(f"\n{json.dumps(result)}\n")
 
 

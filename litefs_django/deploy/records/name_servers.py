@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Mapping
-from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +15,7 @@ import dns.rcode
 import dns.resolver
 from dns.exception import DNSException
 
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.records.plan import Record, addresses_of, describe
 
@@ -54,6 +53,7 @@ class Answers:
         return (self.anywhere - addresses_of(records)) | (addresses_of(records) - self.everywhere)
 
     def __str__(self) -> str:
+        # Name only the first of the servers that give the same answer.
         servers = {describe(records): server for server, records in sorted(self.by_server.items(), reverse=True)}
         return "; ".join(f"{server} gives {text}" for text, server in servers.items())
 
@@ -63,19 +63,15 @@ def find_zone(name: str) -> str:
 
 
 def ask(zone: str, name: str, timeout: float = TIMEOUT) -> Answers:
-    """Skip servers that do not answer, as resolvers do. Raise NoAnswer if none is left."""
+    """Ask all name servers of the zone at once. Skip silent ones, as resolvers do. Raise NoAnswer if none is left."""
     deadline = time.monotonic() + timeout
     try:
-        servers = sorted(str(each).lower().rstrip(".") for each in _resolver().resolve(zone, "NS", lifetime=timeout))
+        delegation = _resolver().resolve(zone, "NS", lifetime=timeout)
     except _FAILURES as error:
         raise NoAnswer(f"cannot find the name servers of {zone} ({type(error).__name__})") from error
-    futures = {server: run_in_thread(partial(_ask_server, server, name)) for server in servers}
-    done = wait(futures.values(), deadline - time.monotonic()).done
-    found = {}
-    for server, future in futures.items():
-        records = future.result() if future in done else None
-        if records is not None:
-            found[server] = records
+    servers = sorted(str(server).lower().rstrip(".") for server in delegation)
+    results = call_for_each(servers, partial(_ask_server, name=name), deadline - time.monotonic())
+    found = {server: records for server, records in results.items() if records is not None}
     if not found:
         raise NoAnswer(f"no name server of {zone} answers ({', '.join(servers)}). This network may block port 53")
     return Answers(found)
@@ -83,11 +79,12 @@ def ask(zone: str, name: str, timeout: float = TIMEOUT) -> Answers:
 
 def records_in(response: dns.message.Message, name: str, *types: str) -> list[Record]:
     """Return the records of `name`. After a CNAME, a response has those of its target, too."""
-    own = [each for each in response.answer if str(each.name).lower() == f"{name}." and each.rdtype.name in types]
-    return [Record(each.rdtype.name, str(content), each.ttl) for each in own for content in each]
+    own = [rrset for rrset in response.answer if str(rrset.name).lower() == f"{name}." and rrset.rdtype.name in types]
+    return [Record(rrset.rdtype.name, str(content), rrset.ttl) for rrset in own for content in rrset]
 
 
 def _ask_server(server: str, name: str) -> set[Record] | None:
+    """Return the records from the first address of the server that answers; None if none does."""
     for address in _addresses(server):
         with suppress(*_FAILURES):
             return {record for type in ("A", "AAAA") for record in _query(address, name, type)}
@@ -101,7 +98,8 @@ def _addresses(server: str) -> Iterator[str]:
 
 
 def _query(address: str, name: str, type: str) -> list[Record]:
-    query = dns.message.make_query(name, type, flags=0)
+    """Return the records of this type, or the CNAME. Raise one of _FAILURES without an authoritative answer."""
+    query = dns.message.make_query(name, type, flags=0)  # without recursion: only the server's own data counts
     try:
         response = dns.query.udp(query, address, _QUERY_TIMEOUT, raise_on_truncation=True)
     except _FAILURES:  # a lost packet must not hide a server that has old records

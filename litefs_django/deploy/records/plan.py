@@ -15,7 +15,7 @@ class Verdict(IntEnum):
     DOWN = 1  # has not served for some time
     UNSURE = 2  # has failed, but only briefly
     PASSING = 3  # serves, but not yet for long enough
-    STEADY = 4
+    STEADY = 4  # has served for long enough to be added
 
 
 Verdicts = Mapping[str, Verdict]  # by address
@@ -23,11 +23,11 @@ Verdicts = Mapping[str, Verdict]  # by address
 
 @dataclass(frozen=True)
 class Record:
-    """`content` is the provider's spelling. `ttl` is None if it is unknown, or has no effect on visitors."""
+    """A DNS record of a domain."""
 
     type: str
-    content: str
-    ttl: int | None = None
+    content: str  # in the provider's spelling
+    ttl: int | None = None  # None if it is unknown, or has no effect on visitors
 
     @property
     def address(self) -> str:
@@ -82,7 +82,7 @@ def additions(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
     """Return the missing records of steady addresses. If no listed address serves, any that passes will do."""
     listed = addresses_of(records)
     main = _main_type(verdicts)
-    is_urgent = main not in _types_with(Verdict.UNSURE, records, verdicts)
+    is_urgent = main not in _types_with(Verdict.UNSURE, records, verdicts)  # each such record is down or unknown
     missing = []
     for address, verdict in verdicts.items():
         needed = Verdict.PASSING if is_urgent and type_of(address) == main else Verdict.STEADY
@@ -94,12 +94,9 @@ def additions(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
 def removals(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
     """Return the records of addresses that are down, as long as their visitors find one that serves."""
     serving = _types_with(Verdict.PASSING, records, verdicts)
-    return [
-        record
-        for record in records
-        if verdicts.get(record.address, Verdict.UNSURE) <= Verdict.DOWN
-        and not serving.isdisjoint((record.type, _main_type(verdicts)))
-    ]
+    # Unknown addresses are never removed (DESIGN.md, rule 4).
+    down = [record for record in records if verdicts.get(record.address, Verdict.UNSURE) <= Verdict.DOWN]
+    return [record for record in down if record.type in serving or _main_type(verdicts) in serving]
 
 
 def unsettled(records: Collection[Record], verdicts: Verdicts) -> list[str]:
@@ -117,9 +114,11 @@ def unsettled(records: Collection[Record], verdicts: Verdicts) -> list[str]:
 
 
 def _main_type(verdicts: Verdicts) -> str:
-    """Visitors with IPv6 fall back to IPv4, but not the other way around."""
-    return min((type_of(address) for address, verdict in verdicts.items() if verdict > Verdict.FORMER), default="A")
+    """Return "A", unless the machines have only IPv6. Visitors with IPv6 fall back to IPv4, but not the reverse."""
+    types = {type_of(address) for address, verdict in verdicts.items() if verdict > Verdict.FORMER}
+    return "AAAA" if types == {"AAAA"} else "A"
 
 
 def _types_with(least: Verdict, records: Iterable[Record], verdicts: Verdicts) -> set[str]:
+    """Return the types of the records whose addresses have at least this verdict."""
     return {record.type for record in records if verdicts.get(record.address, Verdict.FORMER) >= least}

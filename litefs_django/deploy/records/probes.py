@@ -34,10 +34,10 @@ class History:
 
     def __init__(self, now: float) -> None:
         self.passed_at = -inf
-        self._blameless_at = now
-        self._passes_since = inf
+        self._blameless_at = now  # the last pass or excuse
+        self._passes_since = inf  # inf after a failure
         self._was_steady = False
-        self._departures: list[float] = []
+        self._departures: list[float] = []  # when it went down after it had been steady
 
     def record(self, now: float, *, has_passed: bool) -> None:
         if has_passed:
@@ -48,10 +48,12 @@ class History:
             self._passes_since = inf
 
     def excuse(self, now: float) -> None:
+        """Do not count the failures until now against this address."""
         self._blameless_at = now
 
-    def verdict(self, now: float) -> Verdict:
-        self._departures = [each for each in self._departures if now - each < _MEMORY]
+    def judge(self, now: float) -> Verdict:
+        """Return the verdict, and record a departure. Each one delays the return, so that the records do not flap."""
+        self._departures = [departure for departure in self._departures if now - departure < _MEMORY]
         if now - self._blameless_at >= PATIENCE:
             if self._was_steady:
                 self._departures.append(now)
@@ -68,7 +70,7 @@ class History:
 
 
 class Prober:
-    """Thread-safe, so that each address can have a thread."""
+    """Keeps a History for each domain and address. Thread-safe, so that each address can have a thread."""
 
     def __init__(self, domains: Collection[str], addresses: Iterable[str]) -> None:
         now = time.monotonic()
@@ -79,7 +81,7 @@ class Prober:
 
     def visit(self, address: str) -> None:
         """Request one page, because all domains have the same server. Check each certificate once a minute."""
-        certified = [domain for domain in self._histories if self._is_certified(domain, address)]
+        certified = [domain for domain in self._histories if self._check_certificate(domain, address)]
         has_served = bool(certified) and _serves(certified[0], address)
         if certified and not has_served:
             # The certificate may be the cause, so the next visit checks it again.
@@ -88,7 +90,8 @@ class Prober:
             for domain, histories in self._histories.items():
                 histories[address].record(time.monotonic(), has_passed=has_served and domain in certified)
 
-    def _is_certified(self, domain: str, address: str) -> bool:
+    def _check_certificate(self, domain: str, address: str) -> bool:
+        """Return True if the address has a valid certificate for the domain. A success is cached."""
         if time.monotonic() >= self._certified_until.get((domain, address), 0.0):
             try:
                 _connect(address, domain).close()
@@ -97,14 +100,14 @@ class Prober:
             self._certified_until[domain, address] = time.monotonic() + _CERTIFICATE_INTERVAL
         return True
 
-    def view(self) -> dict[str, dict[str, Verdict]]:
+    def judge(self) -> dict[str, dict[str, Verdict]]:
         """Return the verdicts. A domain that no address serves has none: the fault is no single machine's."""
         view = {}
         with self._lock:
             now = time.monotonic()
             for domain, histories in self._histories.items():
-                if any(now - each.passed_at < PATIENCE / 2 for each in histories.values()):
-                    view[domain] = {address: history.verdict(now) for address, history in histories.items()}
+                if any(now - history.passed_at < PATIENCE / 2 for history in histories.values()):
+                    view[domain] = {address: history.judge(now) for address, history in histories.items()}
                 else:
                     for history in histories.values():
                         history.excuse(now)
@@ -125,7 +128,7 @@ def _serves(domain: str, address: str) -> bool:
 
 
 def _connect(address: str, domain: str) -> ssl.SSLSocket:
-    """Raise OSError unless the address has a valid certificate for the domain."""
+    """Open a TLS connection. Raise OSError unless the address has a valid certificate for the domain."""
     try:
         caddyfile = layout.PUBLIC_CADDYFILE.read_text("utf-8")
     except FileNotFoundError:

@@ -53,7 +53,10 @@ def check_options(provider: str, options: Mapping[str, str], env_file: str) -> N
 
 
 class Domain:
-    """A domain at any provider. `zone` is the name of its zone; without one, DNS is asked."""
+    """A domain at any provider. Subclasses add what dns-lexicon lacks for theirs.
+
+    `zone` is the name of the domain's zone. If it is empty, the constructor looks it up in DNS.
+    """
 
     change_time = 0  # seconds that a change may take longer than a listing
     supports_bare_domain = False  # True if that is tested; providers spell its name in different ways
@@ -64,7 +67,7 @@ class Domain:
     def __init__(self, config: Config, name: str, zone: str) -> None:
         self.name = name
         self.zone = zone or find_zone(name)
-        self._ttl = config.ttl
+        self.ttl = config.ttl
         # Lexicon's Client would download a list of suffixes to guess the zone.
         self._values: dict[str, Any] = {"provider_name": config.provider, "domain": self.zone, "ttl": config.ttl}
         self._values[config.provider] = dict(config.options)
@@ -75,9 +78,11 @@ class Domain:
 
     @property
     def _label(self) -> str:
+        """The name by which dns-lexicon finds the domain's records."""
         return self.name
 
     def records(self, type: str) -> list[Record]:
+        """Return the domain's records of one type, such as "A"."""
         records = []
         for entry in self._provider.list_records(type, self._label):
             name = entry["name"].lower().removeprefix("@.").rstrip(".")
@@ -90,13 +95,13 @@ class Domain:
         return records
 
     def add(self, record: Record) -> None:
-        """Without a TTL of its own, the record gets the configured one."""
-        self._values["ttl"] = record.ttl or self._ttl
+        """Add a record. If it has no TTL, it gets the configured one."""
+        self._values["ttl"] = record.ttl or self.ttl
         self._provider.create_record(record.type, self._label, record.content)
 
     def remove(self, record: Record) -> None:
         assert record.content, "Lexicon would remove all records of the domain"
-        self._values["ttl"] = record.ttl or self._ttl  # Route 53 removes only a record with this TTL
+        self._values["ttl"] = record.ttl or self.ttl  # Route 53 removes only a record with this TTL
         self._provider.delete_record(None, record.type, self._label, record.content)
 
     def replace(self, old: Record, new: Record) -> None:
@@ -110,7 +115,7 @@ class Domain:
 
 
 class Cloudflare(Domain):
-    """Lexicon omits whether a record is proxied. A record without the proxy would reveal the machine's address."""
+    """Keeps the proxy flag, which Lexicon omits. A record without the proxy would reveal the machine's address."""
 
     supports_bare_domain = True
     can_rewrite = True
@@ -119,23 +124,25 @@ class Cloudflare(Domain):
     def _url(self) -> str:
         return f"/zones/{self._provider.domain_id}/dns_records"
 
-    def _list(self, type: str) -> list[dict[str, Any]]:
+    def _fetch(self, type: str) -> list[dict[str, Any]]:
+        """Return Cloudflare's entries of this type, and set `is_proxied` if one of them has the flag."""
         found = list(self._provider._get(self._url, {"type": type, "name": self.name, "per_page": 100})["result"])
         if any(entry["proxied"] for entry in found):
             self.is_proxied = True
         return found
 
     def records(self, type: str) -> list[Record]:
-        return [Record(type, each["content"], None if each["proxied"] else each["ttl"]) for each in self._list(type)]
+        entries = self._fetch(type)
+        return [Record(type, entry["content"], None if entry["proxied"] else entry["ttl"]) for entry in entries]
 
     def add(self, record: Record) -> None:
         values = {"type": record.type, "name": self.name, "content": record.content}
-        self._provider._post(self._url, values | _ttl_and_proxy(record.ttl or self._ttl, self.is_proxied))
+        self._provider._post(self._url, values | _ttl_and_proxy(record.ttl or self.ttl, self.is_proxied))
 
     def rewrite(self, record: Record) -> None:
-        for each in self._list(record.type):
-            if each["content"] == record.content:
-                self._provider._patch(f"{self._url}/{each['id']}", _ttl_and_proxy(self._ttl, each["proxied"]))
+        for entry in self._fetch(record.type):
+            if entry["content"] == record.content:
+                self._provider._patch(f"{self._url}/{entry['id']}", _ttl_and_proxy(self.ttl, entry["proxied"]))
 
 
 def _ttl_and_proxy(ttl: int, is_proxied: bool) -> dict[str, Any]:
@@ -143,7 +150,7 @@ def _ttl_and_proxy(ttl: int, is_proxied: bool) -> dict[str, Any]:
 
 
 class Hetzner(Domain):
-    """The records of a type share one TTL, and a new record with another one is refused."""
+    """Sets the TTL that all records of a type share. Hetzner refuses a new record with another one."""
 
     change_time = 70  # up to two actions; those that Lexicon's tests have recorded took 2 to 17 s each
     supports_bare_domain = True
@@ -154,19 +161,19 @@ class Hetzner(Domain):
         return "@" if self.name == self.zone else self.name  # Lexicon would send an empty name
 
     def add(self, record: Record) -> None:
-        if any(each.ttl != self._ttl for each in self.records(record.type)):
+        if any(other.ttl != self.ttl for other in self.records(record.type)):
             self.rewrite(record)
         super().add(record)
 
     def rewrite(self, record: Record) -> None:
         api = self._provider._hetzner_impl
         url = f"{api._rrset_url(self._label, record.type)}/actions/change_ttl"
-        if not api._wait_for_action(api._post(url, {"ttl": self._ttl})["action"]):
+        if not api._wait_for_action(api._post(url, {"ttl": self.ttl})["action"]):
             raise ProviderError("the TTL was not changed")
 
 
 class NameServer(Domain):
-    """RFC 2136, with the options of Lexicon's "ddns". In 3.25, that cannot list a record, and ignores refusals."""
+    """Sends updates (RFC 2136) in the place of Lexicon's "ddns", which in 3.25 cannot list and ignores refusals."""
 
     supports_bare_domain = True
     replaces_at_once = True
@@ -174,7 +181,7 @@ class NameServer(Domain):
 
     def __init__(self, config: Config, name: str, zone: str) -> None:
         self.name = name
-        self._ttl = config.ttl
+        self.ttl = config.ttl
         try:
             self._server = str(ip_address(config.options.get("ddns_server", "")))
         except ValueError:
@@ -215,7 +222,7 @@ class NameServer(Domain):
         if old:
             update.delete(f"{self.name}.", old.type, old.content)
         if new:
-            update.add(f"{self.name}.", new.ttl or self._ttl, new.type, new.content)
+            update.add(f"{self.name}.", new.ttl or self.ttl, new.type, new.content)
         self._send(update)
 
     def add(self, record: Record) -> None:
@@ -232,5 +239,6 @@ class NameServer(Domain):
 
 
 def open_domain(config: Config, name: str, zone: str) -> Domain:
+    """Connect to the configured provider. An empty `zone` is looked up."""
     kind = {"cloudflare": Cloudflare, "ddns": NameServer, "hetzner": Hetzner}.get(config.provider, Domain)
     return kind(config, name, zone)

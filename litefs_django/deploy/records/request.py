@@ -15,7 +15,7 @@ from litefs_django.deploy.errors import ProviderError, UnsuitableProvider
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.records.plan import Record, Verdicts
 
-# handover.py has the first three. "test" is "sync" and then "rewrite", which shows that the token may write.
+# job._perform has the steps of each. Only a deploy runs the first four, and only a machine the last two.
 Job = Literal["inspect", "prove", "adopt", "rewrite", "list", "sync", "test"]
 STEP_TIMEOUT = 20  # seconds
 
@@ -31,7 +31,7 @@ class Listing:
 
 
 def request(job: Job, config: Config, domain: str, verdicts: Verdicts | None = None) -> Listing:
-    """Raise ProviderError, whose message contains no secret."""
+    """Run the job, and return the domain's records. Raise ProviderError, whose message contains no secret."""
     order = {"job": job, "config": config.as_text(), "domain": domain, "verdicts": verdicts or {}}
     command = [sys.executable, "-P", "-m", "litefs_django.deploy.records.job"]
     # A provider may print its token. Ctrl-C must not end the job between a removal and an addition.
@@ -52,6 +52,7 @@ def request(job: Job, config: Config, domain: str, verdicts: Verdicts | None = N
 
 
 def parse_result(result: dict[str, Any]) -> Listing:
+    """Return the listing in a result of `job.run`, or raise its error."""
     if "error" in result:
         error_class = UnsuitableProvider if result["has_fix"] else ProviderError
         raise error_class(result["error"], result["retry_after"])

@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.threads import Loop, failing_loops
@@ -22,15 +23,18 @@ _BLIND_TIME = 120.0  # without a page from any address, until that is a problem
 
 
 class Service:
+    """Judges the machines' addresses, keeps the records of each domain, and publishes its state for the node."""
+
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._prober = probes.Prober(config.zones, (each for own in config.machines.values() for each in own))
+        self._prober = probes.Prober(config.zones, chain.from_iterable(config.machines.values()))
         self._keepers = [DomainKeeper(config, domain) for domain in config.zones]
-        self._combined: dict[str, Verdicts] = {}  # by domain, for problems
-        self._verdicts: dict[str, Verdicts] = {}  # for the records
+        self._combined: dict[str, Verdicts] = {}  # by domain; for problems
+        self._verdicts: dict[str, Verdicts] = {}  # the same with former addresses and a broken tie; for the records
         self._served_at = dict.fromkeys(config.zones, time.monotonic())
 
     def run(self) -> None:
+        """Start the threads, and publish the state once a second, forever."""
         for address in self._prober.addresses:
             Loop(f"visit-{address}", partial(self._prober.visit, address), probes.INTERVAL).start().wake()
         Loop("provider", self.keep_records, _TICK).start()
@@ -49,7 +53,8 @@ class Service:
                 keeper.step(verdicts, may_change=may_change())
 
     def judge(self) -> State:
-        view = self._prober.view()
+        """Update the verdicts, and return the state to publish."""
+        view = self._prober.judge()
         self._combine(view)
         listed = {}
         unsettled: set[str] = set()
@@ -70,18 +75,18 @@ class Service:
         )
 
     def _combine(self, view: View) -> None:
+        """Store the verdicts that follow from this machine's view, and from the others' in the briefing."""
         config = self._config
         briefing = Briefing.read_from(layout.DNS_BRIEFING)
         views = dict(briefing.views) if briefing else {}
         views[config.node] = view
+        former = dict.fromkeys(config.former, Verdict.FORMER)
         for domain in config.zones:
-            votes = {
-                name: {address: Verdict(number) for address, number in each.get(domain, {}).items()}
-                for name, each in views.items()
-            }
-            former = dict.fromkeys(config.former, Verdict.FORMER)
-            self._combined[domain] = combined = plan.combine(config.machines, votes)
+            votes = {name: _verdicts_in(machines_view, domain) for name, machines_view in views.items()}
+            combined = plan.combine(config.machines, votes)
+            self._combined[domain] = combined
             self._verdicts[domain] = former | plan.break_tie(combined, votes, config.node)
+            # Only the machine that changes the records reports a domain that nobody can judge.
             if any(votes.values()) or not may_change():
                 self._served_at[domain] = time.monotonic()
 
@@ -90,7 +95,7 @@ class Service:
         node = config.node
         for text in failing_loops():
             yield Rule.DNS_FAILS.problem(text, node, "Read `litefs_deploy logs`.")
-        keeper = next((each for each in self._keepers if each.error), None)
+        keeper = next((keeper for keeper in self._keepers if keeper.error), None)
         if keeper:
             message = f"Cannot read or change the records of {keeper.domain} at {config.provider}: {keeper.error}"
             yield Rule.DNS_FAILS.problem(f"{message.rstrip('.')}.", node)
@@ -105,6 +110,10 @@ class Service:
             domains = [name for name, verdicts in self._combined.items() if verdicts[address] is Verdict.DOWN]
             if domains:
                 yield Rule.ADDRESS_DOWN.problem(f"{address} does not serve {', '.join(domains)} to visitors.", node)
+
+
+def _verdicts_in(view: View, domain: str) -> Verdicts:
+    return {address: Verdict(number) for address, number in view.get(domain, {}).items()}
 
 
 def main() -> None:

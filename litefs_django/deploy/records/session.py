@@ -8,9 +8,10 @@ from contextlib import suppress
 
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.records import name_servers, plan
+from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.records.name_servers import Answers, NoAnswer
 from litefs_django.deploy.records.plan import Record, Verdict, Verdicts, addresses_of
-from litefs_django.deploy.records.providers import Domain
+from litefs_django.deploy.records.providers import open_domain
 
 PUBLICATION_TIMEOUT = 180.0  # seconds until the name servers must show a change
 _SYNC_TIMEOUT = 30.0  # the same on the machines, where other domains wait for this job
@@ -26,26 +27,35 @@ class PermitLost(Exception):
 
 
 class Session:
-    """`records` is the provider's last listing. `is_permitted` runs before each change."""
+    """One job's access to the records of a name. Each change raises PermitLost unless `is_permitted` returns True."""
 
-    def __init__(self, domain: Domain, start_step: StartStep, is_permitted: Callable[[], bool]) -> None:
-        self.domain = domain
+    def __init__(
+        self, config: Config, name: str, zone: str, *, start_step: StartStep, is_permitted: Callable[[], bool]
+    ) -> None:
+        self._config = config
         self._start_step = start_step
         self._is_permitted = is_permitted
-        self.records = self.list("A", "AAAA")
+        start_step(0)
+        self.domain = open_domain(config, name, zone)
+        self.records = self.list("A", "AAAA")  # the provider's last listing
+
+    def for_name(self, name: str) -> Session:
+        """Return a session for another name in the same zone."""
+        zone = self.domain.zone
+        return Session(self._config, name, zone, start_step=self._start_step, is_permitted=self._is_permitted)
 
     def list(self, *types: str) -> Sequence[Record]:
         self._start_step(0)
         return [record for type in types for record in self.domain.records(type)]
 
     def sync(self, verdicts: Verdicts) -> None:
-        """Remove records only once the name servers give an address that serves."""
+        """Make the records follow the verdicts. Remove none until the name servers give an address that serves."""
         self.add(plan.additions(self.records, verdicts))
         removals = plan.removals(self.records, verdicts)
 
         def can_remove(answers: Answers) -> bool:
             # One server is enough: the others get the changes in the same order, or none at all.
-            given = [each for each in self.records if each.address in answers.anywhere]
+            given = [record for record in self.records if record.address in answers.anywhere]
             return set(given).intersection(removals) <= set(plan.removals(given, verdicts))
 
         if removals and not self.domain.is_proxied:
@@ -56,12 +66,12 @@ class Session:
                     self.wait_until(can_remove, "an address that serves", _SYNC_TIMEOUT)
         self.remove(removals)
 
-    def rewrite(self, verdicts: Verdicts, ttl: int) -> bool:
+    def rewrite(self, verdicts: Verdicts) -> bool:
         """Correct the TTL of the machines' records, and write at least one. Return False if that is impossible."""
-        own = [each for each in self.records if verdicts.get(each.address, Verdict.FORMER) >= Verdict.UNSURE]
+        own = [record for record in self.records if verdicts.get(record.address, Verdict.FORMER) >= Verdict.UNSURE]
         if not (own and self.domain.can_rewrite):
             return False
-        to_write = [record for record in own if record.ttl not in (None, ttl)]
+        to_write = [record for record in own if record.ttl not in (None, self.domain.ttl)]
         if not to_write:
             one_per_type = {record.type: record for record in own}
             to_write = list(one_per_type.values())
@@ -77,13 +87,14 @@ class Session:
         self._apply(self.domain.remove, records, are_listed=False)
 
     def change(self, method: Callable[[Record], None], record: Record) -> None:
+        """Call a method of `domain` that writes, as one step with its own timeout."""
         if not self._is_permitted():
             raise PermitLost
         self._start_step(self.domain.change_time)
         method(record)
 
     def _apply(self, method: Callable[[Record], None], changes: Sequence[Record], *, are_listed: bool) -> None:
-        """Several providers of Lexicon return success after a refusal, so check the listing."""
+        """Make the changes, and check the listing: several providers of Lexicon return success after a refusal."""
         if not changes:
             return
         for record in changes:
@@ -101,7 +112,7 @@ class Session:
         self._start_step(timeout)
         return name_servers.ask(self.domain.zone, name or self.domain.name, timeout)
 
-    def wait_until(self, is_right: Callable[[Answers], bool], expected: str, timeout: float = 0.0) -> Answers:
+    def wait_until(self, is_right: Callable[[Answers], bool], expected: str, timeout: float | None = None) -> Answers:
         """Return the name servers' answers once they are right. Raise ProviderError after the timeout."""
         timeout = timeout or PUBLICATION_TIMEOUT
         deadline = time.monotonic() + timeout

@@ -25,7 +25,7 @@ def changes(serves: Callable[[int], bool], seconds: int) -> list[tuple[int, Verd
 
     def verdict(now: int) -> Verdict:
         history.record(now, has_passed=serves(now))
-        return history.verdict(now)
+        return history.judge(now)
 
     return [(next(times), found) for found, times in groupby(range(seconds), verdict)]
 
@@ -76,7 +76,7 @@ def view_after(prober: probes.Prober, clock: Mock, seconds: int) -> dict[str, di
         clock.return_value += 5
         for address in prober.addresses:
             prober.visit(address)
-        view = prober.view()
+        view = prober.judge()
     return view
 
 
