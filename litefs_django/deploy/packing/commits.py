@@ -10,12 +10,14 @@ from typing import NamedTuple
 
 
 class Commit(NamedTuple):
+    """The hash of HEAD, or "" without one, and whether the project's files differ from that commit."""
+
     hash: str = ""
     has_changes: bool = False
 
 
 def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
-    """Return an empty hash if no commit has the project. An untracked file is a change only if it is shipped."""
+    """Return the commit of the project in `root`. An untracked file is a change only if it is shipped."""
     try:
         committed = _git(root, "ls-tree", "-z", "--name-only", "HEAD")
         head = _git(root, "rev-parse", "HEAD")[0].strip()
@@ -30,5 +32,6 @@ def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
 
 
 def _git(directory: Path, *arguments: str) -> list[str]:
+    """Return the NUL-separated parts of git's output."""
     ended = subprocess.run(["git", "--no-optional-locks", *arguments], cwd=directory, capture_output=True, check=True)
     return [os.fsdecode(part) for part in ended.stdout.split(b"\0") if part]

@@ -19,7 +19,7 @@ PRODUCTION = ("production", "prod")  # names of groups, extras and files
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Return {} for a missing file."""
+    """Return the content of a TOML file; {} if it is missing. Raise DeployError."""
     try:
         return tomllib.loads(read_text(path)) if path.is_file() else {}
     except tomllib.TOMLDecodeError as error:
@@ -27,19 +27,20 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 class Pyproject:
-    """A pyproject.toml, which may be missing. `extras` and `groups` are the names of those for production."""
+    """The pyproject.toml in a directory. A missing file counts as an empty one."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "pyproject.toml"
         self._content = read_toml(self.path)
         self.name = canonicalize_name(self.get("project.name") or self.get("tool.poetry.name") or "")
+        # The machines install the extras and groups that have a name for production.
         self.extras = [name for name in PRODUCTION if name in self.get("project.optional-dependencies")]
         self.groups = [name for name in PRODUCTION if name in self.get("dependency-groups")]
         self.has_list = "dependencies" in self.get("project")
         self.is_dynamic = "dependencies" in self.get("project.dynamic")
 
     def get(self, keys: str) -> Any:
-        """Return {} for a missing value."""
+        """Return the value at a dotted path such as "project.name"; {} if it is missing."""
         value = self._content
         for key in keys.split("."):
             value = value.get(key, {})
@@ -52,6 +53,7 @@ class Pyproject:
         return list(self._expand([*self.get("project.dependencies"), *own, *groups], []))
 
     def _expand(self, entries: Iterable[Any], seen: list[Any]) -> Iterator[str]:
+        """Yield the requirements, and replace those that name a group or one of the project's own extras."""
         for entry in entries:
             if entry in seen:
                 continue
@@ -67,26 +69,29 @@ class Pyproject:
                 yield entry
 
     def poetry_table(self) -> dict[str, Any]:
-        tables = ["dependencies", *(f"group.{name}.dependencies" for name in PRODUCTION)]
-        entries = (entry for table in tables for entry in self.get(f"tool.poetry.{table}").items())
-        return {name: value for name, value in entries if name != "python"}
+        """Return the dependencies for production from Poetry's own tables, by name."""
+        table = dict(self.get("tool.poetry.dependencies"))
+        for name in PRODUCTION:
+            table |= self.get(f"tool.poetry.group.{name}.dependencies")
+        return {name: value for name, value in table.items() if name != "python"}
 
     def read_unlocked(self, seen: set[Path]) -> list[str]:
         """Return the lines for pip. Refuse what only another tool can resolve."""
-        uv_sources = set(map(canonicalize_name, self.get("tool.uv.sources"))) - {"litefs-django"}
-        of_poetry = set(map(canonicalize_name, self.poetry_table())) - {"litefs-django"}
-        for is_needed, command in (
-            (uv_sources or self.has_uv_index(), "uv lock"),
-            (of_poetry or self.get("tool.poetry.source"), "poetry lock"),
-            (self.get("tool.pdm.source"), "pdm export --prod -o requirements.txt"),
-        ):
-            if is_needed:
-                raise DeployError(f'{self.path} has dependencies or sources that pip does not read. Run "{command}".')
+        if command := self._command_to_lock():
+            raise DeployError(f'{self.path} has dependencies or sources that pip does not read. Run "{command}".')
         if not self.is_dynamic:
             return self.declared()
         if files := self.get("tool.setuptools.dynamic.dependencies.file"):
             return _read_files([files] if isinstance(files, str) else files, self.path.parent, seen) + self.declared()
         return read_setup(self.path.parent, seen) + self.declared()
+
+    def _command_to_lock(self) -> str | None:
+        """Return the command of the tool whose own tables decide what is installed; None if pip needs no help."""
+        if _names_other_packages(self.get("tool.uv.sources")) or self.has_uv_index():
+            return "uv lock"
+        if _names_other_packages(self.poetry_table()) or self.get("tool.poetry.source"):
+            return "poetry lock"
+        return "pdm export --prod -o requirements.txt" if self.get("tool.pdm.source") else None
 
     def has_uv_index(self) -> bool:
         keys = {*self.get("tool.uv"), *read_toml(self.path.with_name("uv.toml"))}
@@ -102,6 +107,11 @@ def from_table(table: dict[str, Any]) -> Iterator[str]:
             version = re.sub(r"^[~^](?=\d)", ">=", version)
             version = re.sub(r"^(?=\d)", "==", version)
             yield name + version if parse(name + version) else name
+
+
+def _names_other_packages(names: Iterable[str]) -> bool:
+    """Return True for any package but litefs_django, which the machines get from this computer."""
+    return any(canonicalize_name(name) != "litefs-django" for name in names)
 
 
 def _read_files(names: Iterable[str], directory: Path, seen: set[Path]) -> list[str]:
@@ -129,6 +139,7 @@ def read_setup(directory: Path, seen: set[Path]) -> list[str]:
 
 
 def _read_setup_py(path: Path) -> list[str]:
+    """Return the requirements in the arguments of setup(). Raise ValueError or KeyError unless they are literals."""
     nodes = ast.walk(ast.parse(read_text(path)))
     arguments = {node.arg: node.value for node in nodes if isinstance(node, ast.keyword)}
     extras = ast.literal_eval(arguments.get("extras_require", "{}"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import configparser
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from litefs_django._litefs.system.paths import exists
@@ -20,36 +20,43 @@ LOCKS = {
     "pylock.toml": lock_files.read_pylock,
 }
 _FOR_PRODUCTION = [f"requirements{separator}{name}.txt" for name in PRODUCTION for separator in "/-_."]
-_EXPORTS = {"Pipfile": "pipenv lock", "pdm.lock": "pdm export --prod -o requirements.txt"}
+_EXPORTS = {"Pipfile": "pipenv lock", "pdm.lock": "pdm export --prod -o requirements.txt"}  # unusable, with the fix
 # These come first, also from a directory further up: a new format must not change what a deployed site gets.
 _FIRST = ("uv.lock", "requirements.txt", "pyproject.toml")
 _SHARED = ("requirements/base.txt", "requirements/common.txt")
 _OTHERS = (*LOCKS, *_FOR_PRODUCTION, *_SHARED, *_EXPORTS)
+_DECLARATIONS = ("pyproject.toml", "setup.cfg", "setup.py")
 # pip-tools and Rye write the pins for a pyproject.toml or a setup.py into such files.
 _COMPILED = (*_SHARED, "requirements/main.txt", "requirements/requirements.txt", "requirements.lock")
 
 
 def choose(project: Path) -> tuple[Path, Path | None]:
     """Return the directory of the Python project, and the file. A workspace's lock file is above that directory."""
-    for names in (_FIRST, (*_OTHERS, "pyproject.toml", "setup.cfg", "setup.py")):
+    for names in (_FIRST, (*_OTHERS, *_DECLARATIONS)):
         for directory in _directories(project):
-            for path in (directory / name for name in names):
-                if path.is_file() and _names_dependencies(path, needs_list=names is _FIRST):
+            for path in _existing(directory, names):
+                # A pyproject.toml with dynamic dependencies counts only in the second round.
+                if _names_dependencies(path, accepts_dynamic=names is not _FIRST):
                     return directory, next(_more_exact_files(path), path)
     return project, None
+
+
+def _existing(directory: Path, names: Iterable[str]) -> Iterator[Path]:
+    return (directory / name for name in names if (directory / name).is_file())
 
 
 def _directories(project: Path) -> list[Path]:
     """Return the directory of manage.py, and those above it that belong to the same git repository."""
     directories = [project, *project.parents]
-    last = next((index for index, each in enumerate(directories) if exists(each / ".git")), 0)
+    last = next((index for index, directory in enumerate(directories) if exists(directory / ".git")), 0)
     return directories[: last + 1]
 
 
-def _names_dependencies(path: Path, *, needs_list: bool) -> bool:
+def _names_dependencies(path: Path, *, accepts_dynamic: bool) -> bool:
+    """Return False for a pyproject.toml or a setup file that only configures tools."""
     if path.name == "pyproject.toml":
-        found = Pyproject(path.parent)
-        return bool(found.has_list or found.poetry_table() or (found.is_dynamic and not needs_list))
+        project = Pyproject(path.parent)
+        return bool(project.has_list or project.poetry_table() or (project.is_dynamic and accepts_dynamic))
     return path.stem != "setup" or "install_requires" in read_text(path)
 
 
@@ -63,9 +70,9 @@ def _more_exact_files(path: Path) -> Iterator[Path]:
         names = list(LOCKS)
         if not project.declared() and not project.poetry_table():
             names += _OTHERS
-        yield from filter(Path.is_file, (directory / name for name in names))
+        yield from _existing(directory, names)
     elif path.name == "requirements.txt":
-        for other in filter(Path.is_file, (directory / name for name in _FOR_PRODUCTION)):
+        for other in _existing(directory, _FOR_PRODUCTION):
             seen: set[Path] = set()
             try:
                 read(directory, other, seen)
@@ -96,7 +103,7 @@ def read(directory: Path, path: Path, seen: set[Path]) -> list[str]:
 def ignored_files(project: Path, root: Path, used: set[Path]) -> list[Path]:
     """Return the other files that the owner may expect the machines to install."""
     names = [*LOCKS, "pdm.lock", "requirements.txt", *_FOR_PRODUCTION]
-    if any(path.name in ("pyproject.toml", "setup.cfg", "setup.py") for path in used):
+    if any(path.name in _DECLARATIONS for path in used):
         names += _COMPILED
-    paths = (each / name for each in _directories(project) if each.is_relative_to(root) for name in names)
-    return [path for path in paths if path.is_file() and path.resolve() not in used]
+    directories = [directory for directory in _directories(project) if directory.is_relative_to(root)]
+    return [path for directory in directories for path in _existing(directory, names) if path.resolve() not in used]

@@ -13,10 +13,17 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
 
+# A quoted value can have several lines. Any other line is "invalid", so the matches cover the whole file.
 _ENTRY = re.compile(
-    r"""[ \t]*(?:\#.*|(?:export[ \t]+)?(?P<name>[A-Za-z_]\w*)[ \t]*=(?P<space>[ \t]*)
-    (?:"(?P<double>[^"\0]*)"(?:[ \t]+\#.*)?|'(?P<single>[^'\0]*)'(?:[ \t]+\#.*)?|(?P<plain>(?![ \t"'])[^\n\0]*?)))?
-    [ \t]*(?:\n|\Z)|(?P<invalid>.+\n?)""",
+    r"""[ \t]*
+    (?: \#.*
+      | (?:export[ \t]+)? (?P<name>[A-Za-z_]\w*) [ \t]* = (?P<space>[ \t]*)
+        (?: "(?P<double>[^"\0]*)" (?:[ \t]+\#.*)?
+          | '(?P<single>[^'\0]*)' (?:[ \t]+\#.*)?
+          | (?P<plain>(?![ \t"'])[^\n\0]*?)
+        )
+    )? [ \t]* (?:\n|\Z)
+    | (?P<invalid>.+\n?)""",
     re.VERBOSE | re.ASCII,
 )
 _RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE", "PATH")
@@ -34,6 +41,7 @@ def dns_options(path: Path) -> dict[str, str]:
 
 
 def _all_variables(path: Path) -> dict[str, str]:
+    """Return the last value of each name, without the variables that the deploy sets itself."""
     entries = _entries(path) if exists(path) else ()
     return {entry["name"]: _value(entry) for entry in entries if entry["name"] not in (None, *_RESERVED)}
 
@@ -52,17 +60,18 @@ def read_environment_file(
     for entry in _entries(path):
         name = entry["name"]
         line = entry.string.count("\n", 0, entry.start()) + 1
-        doubt = _doubt(entry, variables) if name in variables else ""
+        place = f"{path}, line {line}"
+        ambiguity = _ambiguity(entry, variables) if name in variables else ""
         if entry["invalid"]:
-            mistakes.append(f"{path}, line {line}: write NAME=value, NAME='value' or NAME=\"value\".")
+            mistakes.append(f"{place}: write NAME=value, NAME='value' or NAME=\"value\".")
         elif name in _RESERVED:
             mistakes.append(f"{path} sets {name}, which litefs_deploy sets itself. Remove that line.")
-        elif doubt and deployed and deployed.get(name) == variables[name]:
-            warn(f"{path}, line {line}: {name} {doubt}")
-        elif doubt:
-            mistakes.append(f"{path}, line {line}: {name} {doubt}")
+        elif ambiguity and deployed and deployed.get(name) == variables[name]:
+            warn(f"{place}: {name} {ambiguity}")
+        elif ambiguity:
+            mistakes.append(f"{place}: {name} {ambiguity}")
         elif name and re.search(r"\$\{\w.*\}|\\\\", entry["single"] or ""):
-            warn(f"{path}, line {line}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
+            warn(f"{place}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
     if mistakes:
         raise DeployError("\n".join(mistakes))
     return readable_variables(path)
@@ -79,8 +88,8 @@ def _value(entry: re.Match[str]) -> str:
     return entry["double"] or entry["single"] or entry["plain"] or ""
 
 
-def _doubt(entry: re.Match[str], variables: Mapping[str, str]) -> str:
-    """Return why other programs give this line another value, and the fix."""
+def _ambiguity(entry: re.Match[str], variables: Mapping[str, str]) -> str:
+    """Return why other programs give this line another value, and the fix; "" if all agree."""
     text = entry["double"] or entry["plain"] or ""
     literal = f"If it is part of the value, write {entry['name']}='...'."
     if _value(entry) != variables[entry["name"]]:
@@ -101,7 +110,7 @@ def check_not_committed(path: Path) -> None:
     except FileNotFoundError:
         # git is not installed.
         return
-    if ended.returncode == 1:
+    if ended.returncode == 1:  # outside of a repository, it is 128
         raise DeployError(
             f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
             f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
@@ -132,10 +141,8 @@ def _as_line(name: str, variables: Mapping[str, str]) -> str:
     exact = [entry for entry in entries if entry and entry["name"] == name and _value(entry) == value]
     if not exact:
         raise DeployError(f"An environment file cannot hold the value of {name}. Nothing was written.")
-    for entry in exact:
-        if not _doubt(entry, variables):
-            return entry.string
-    return exact[0].string
+    unambiguous = (entry for entry in exact if not _ambiguity(entry, variables))
+    return next(unambiguous, exact[0]).string
 
 
 def as_shell(variables: Mapping[str, str]) -> str:

@@ -26,14 +26,17 @@ def import_paths(project: Path, root: Path) -> list[str]:
     # Not this process's path: what manage.py or the settings append must stay behind the standard library.
     command = [sys.executable, "-P", "-c", "import json, sys; print(); print(json.dumps(sys.path))"]
     printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    found = [Path(each).resolve() for each in json.loads(printed.splitlines()[-1]) if os.path.isdir(each)]
-    found += _unsearched_directories((settings.SETTINGS_MODULE or "").partition(".")[0])
-    inside = (each for each in found if is_in_project(each, root) and each != project)
-    return list(dict.fromkeys(each.relative_to(root).as_posix() for each in inside))
+    entries = json.loads(printed.splitlines()[-1])  # Python's startup files may print, too
+    found = [Path(entry).resolve() for entry in entries if os.path.isdir(entry)]
+    found += _unsearched_directories()
+    inside = (path for path in found if is_in_project(path, root) and path != project)
+    return list(dict.fromkeys(path.relative_to(root).as_posix() for path in inside))
 
 
-def _unsearched_directories(settings_package: str) -> Iterator[Path]:
-    searched = {Path(each).resolve() for each in sys.path}
+def _unsearched_directories() -> Iterator[Path]:
+    """Yield the directory of the settings' package, and those of imported packages that are not on sys.path."""
+    settings_package = (settings.SETTINGS_MODULE or "").partition(".")[0]
+    searched = {Path(entry).resolve() for entry in sys.path}
     for name, module in list(sys.modules.items()):
         if "." in name or type(module) is not ModuleType:
             continue
@@ -46,8 +49,10 @@ def _unsearched_directories(settings_package: str) -> Iterator[Path]:
 
 def own_metadata(root: Path) -> Iterator[tuple[str, str]]:
     """Yield the files through which an installed project finds its own version and entry points."""
-    for each in metadata.distributions():
-        if json.loads(each.read_text("direct_url.json") or "{}").get("url", "").rstrip("/") == root.as_uri():
-            directory = f"{each.name.replace('-', '_')}-{each.version}.dist-info"
-            yield f"{directory}/METADATA", f"Metadata-Version: 2.1\nName: {each.name}\nVersion: {each.version}\n"
-            yield f"{directory}/entry_points.txt", each.read_text("entry_points.txt") or ""
+    for installed in metadata.distributions():
+        origin = json.loads(installed.read_text("direct_url.json") or "{}").get("url", "")
+        if origin.rstrip("/") == root.as_uri():
+            directory = f"{installed.name.replace('-', '_')}-{installed.version}.dist-info"
+            fields = f"Metadata-Version: 2.1\nName: {installed.name}\nVersion: {installed.version}\n"
+            yield f"{directory}/METADATA", fields
+            yield f"{directory}/entry_points.txt", installed.read_text("entry_points.txt") or ""

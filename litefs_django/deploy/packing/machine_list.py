@@ -1,4 +1,4 @@
-"""Removes machines from the text of a settings file, and from a release."""
+"""Removes machines from the text of a settings file, and from a release (DESIGN.md, "Removed machines")."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ _Span = tuple[ast.expr | ast.stmt, ast.expr | ast.stmt]  # the first and the las
 
 
 def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -> Release:
-    """Write a release with the same code, packages and variables. Any version may have packed the `archive`."""
+    """Write a copy of the release to `target`, without these machines. Any version may have packed `archive`."""
     old = Release.read(archive)
     nodes = [name for name in old.nodes if name not in names]
     readers = [name for name in old.readers if name not in names]
     fingerprint = digest(old.fingerprint, nodes)
     fields = {"id": digest(old.id, nodes), "fingerprint": fingerprint, "nodes": nodes, "readers": readers}
+    peers = "|".join(re.escape(f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}") for name in names)
     has_new_settings = False
     with tarfile.open(archive) as source, tarfile.open(target, "w:gz", compresslevel=3) as tar:
         for entry in source:
@@ -39,7 +40,6 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
             elif entry.name == "fingerprint":
                 text = fingerprint
             elif path.parts[0] in nodes and path.name.endswith("Caddyfile"):
-                peers = "|".join(re.escape(f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}") for name in names)
                 text = re.sub(f" (?:{peers})", "", file.read().decode())
             elif path.name == layout.SETTINGS_FILE:
                 before = file.read().decode()
@@ -60,7 +60,7 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
 
 
 def without_machines(text: str, names: Collection[str]) -> str:
-    """Remove their entries in MACHINES and WITNESSES, and lines like LITEFS["NODES"][NAME]["PRIORITY"] = 0."""
+    """Return the settings without these machines. The other lines keep their comments and layout."""
     # ast counts bytes, and does not count a byte order mark.
     mark = _BYTE_ORDER_MARK if text.startswith(_BYTE_ORDER_MARK) else ""
     code = text.removeprefix(mark)
@@ -92,14 +92,16 @@ def _cut(source: bytes, start: int, end: int) -> bytes:
 
 
 def _assignments(module: ast.Module, names: Collection[str]) -> Iterator[_Span]:
+    """Yield the statements like LITEFS["NODES"][NAME]["PRIORITY"] = 0."""
     for statement in module.body:
         parts = ast.walk(statement.targets[0]) if isinstance(statement, ast.Assign) else ()
-        keys = [each.slice for each in parts if isinstance(each, ast.Subscript)]
+        keys = [part.slice for part in parts if isinstance(part, ast.Subscript)]
         if any(_is_named(key, names) for key in keys) and any(_is_named(key, _KEYS_OF_NODES) for key in keys):
             yield statement, statement
 
 
 def _entries(module: ast.Module, names: Collection[str]) -> Iterator[_Span]:
+    """Yield the machines' entries in MACHINES and WITNESSES."""
     for node in ast.walk(module):
         for _, machines in _items(node, ["MACHINES"]):
             yield from _items(machines, names)
@@ -109,6 +111,7 @@ def _entries(module: ast.Module, names: Collection[str]) -> Iterator[_Span]:
 
 
 def _items(node: ast.AST, keys: Collection[str]) -> list[tuple[ast.expr, ast.expr]]:
+    """Return the items with these keys, if the node is a dictionary."""
     items = zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ()
     return [(key, value) for key, value in items if key and _is_named(key, keys)]
 

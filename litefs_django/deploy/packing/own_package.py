@@ -29,8 +29,8 @@ def make_wheel() -> bytes:
     except metadata.PackageNotFoundError:
         raise DeployError("litefs_django is on the path, but not installed. Install it with pip.") from None
     fields = f"Metadata-Version: 2.1\nName: litefs-django\nVersion: {__version__}\n"
-    fields += "".join(f"Requires-Dist: {each}\n" for each in installed.requires or ())
-    fields += "".join(f"Provides-Extra: {each}\n" for each in installed.metadata.get_all("Provides-Extra", ()))
+    fields += "".join(f"Requires-Dist: {line}\n" for line in installed.requires or ())
+    fields += "".join(f"Provides-Extra: {extra}\n" for extra in installed.metadata.get_all("Provides-Extra", ()))
     files = {
         path.relative_to(PACKAGE.parent).as_posix(): path.read_bytes()
         for path in sorted(filter(Path.is_file, PACKAGE.rglob("*")))
@@ -60,7 +60,7 @@ def _zip(files: Mapping[str, bytes]) -> bytes:
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w") as archive:
         for name, content in files.items():
-            archive.writestr(zipfile.ZipInfo(name), content)
+            archive.writestr(zipfile.ZipInfo(name), content)  # a plain name would get the current time
     return data.getvalue()
 
 

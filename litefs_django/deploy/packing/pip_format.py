@@ -31,11 +31,16 @@ PLATFORMS = [
 ]
 _ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _INCLUDE = re.compile(r"(?:-(?P<short>[rc])\s*|--(?P<long>requirement|constraint)[=\s]+)(?P<path>(?!https?:)\S.*)")
+# Splits any line. Only the target must be there.
 _PARTS = re.compile(
     r"(?:(?P<editable>-e|--editable)[=\s]*|(?P<links>-f|--find-links)[=\s]*)?"
-    r"(?:(?P<name>[\w.-]+)\s*(?P<extras>\[[^]]*\])?\s*@\s*)?"
-    r"(?P<target>.*?)(?:#[^\s\[]*)?(?P<rest>(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?)"
+    r"(?:(?P<name>[\w.-]+)\s*(?P<extras>\[[^]]*\])?\s*@\s*)?"  # name[extra] @
+    r"(?P<target>.*?)(?:#[^\s\[]*)?"  # a requirement, a path or a URL, without its #fragment
+    r"(?P<rest>(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?)"  # [extra] ; marker --hash=...
 )
+_PROJECT_ROOT = re.compile(r"^(file:///)?\$\{PROJECT_ROOT\}|^\{root:uri\}")  # of PDM and Hatch
+_NOT_A_PATH = re.compile(r"-|\$|[\w+.@-]{2,}:")  # begins an option, a variable or a URL
+_NAME_IN_URL = re.compile(r"[#&]egg=(?P<egg>[\w.-]+)|(?P<file>[\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b")
 _OWN_EDITABLE = re.compile(r"^# Editable .*\(litefs.django==.*\n(#.*\n)*-e .*", re.MULTILINE)  # from "pip freeze"
 _COMMENT = re.compile(r"(^|\s)#.*")
 _DECLARED_ENCODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
@@ -50,7 +55,7 @@ def read_text(path: Path) -> str:
 
 
 def _find_encoding(path: Path) -> str:
-    """Follow pip, but never guess from the locale. "pip freeze" in PowerShell writes UTF-16."""
+    """Return the encoding as pip does, but never guess from the locale. "pip freeze" in PowerShell writes UTF-16."""
     data = path.read_bytes()
     # UTF-32 comes first, because its mark can begin with that of UTF-16.
     if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
@@ -89,16 +94,18 @@ def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
         return
     seen.add(path.resolve())
     for line in split_lines(read_text(path)):
-        if include := _INCLUDE.fullmatch(line):
-            other = (path.parent / include["path"].strip("\"'")).resolve()
-            if (include["short"] or include["long"]).startswith("r"):
-                yield from read_lines(other, root, seen)
-            elif other.is_relative_to(root.resolve()):
-                yield f"-c site/{other.relative_to(root.resolve()).as_posix()}"  # relative to the file for pip
-            else:
-                raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
-        else:
+        include = _INCLUDE.fullmatch(line)
+        if include is None:
             yield _relocate_links(line, path.parent, root)
+            continue
+        other = (path.parent / include["path"].strip("\"'")).resolve()
+        if include["short"] == "r" or include["long"] == "requirement":
+            yield from read_lines(other, root, seen)
+        elif other.is_relative_to(root.resolve()):
+            # In a release, the project is the directory "site" beside the file for pip.
+            yield f"-c site/{other.relative_to(root.resolve()).as_posix()}"
+        else:
+            raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
 
 
 def _relocate_links(line: str, directory: Path, root: Path) -> str:
@@ -128,11 +135,11 @@ def _parts(line: str) -> re.Match[str]:
 def local_path(line: str, directory: Path) -> Path | None:
     """Return the file or directory from which pip installs this line if it runs in `directory`."""
     parts = _parts(line)
-    target = re.sub(r"^(file:///)?\$\{PROJECT_ROOT\}|^\{root:uri\}", ".", parts["target"].strip("\"'"))  # PDM, Hatch
-    is_path = parts["editable"] or parts["links"] or "/" in target or target[:1] == "." or target.endswith(_ARCHIVES)
+    target = _PROJECT_ROOT.sub(".", parts["target"].strip("\"'"))
+    looks_like_path = "/" in target or target.startswith(".") or target.endswith(_ARCHIVES)
     if target.startswith("file:"):
         target = unquote(re.sub(r"^file:(//(localhost)?)?", "", target))
-    elif not is_path or re.match(r"-|\$|[\w+.@-]{2,}:", target):
+    elif _NOT_A_PATH.match(target) or not (looks_like_path or parts["editable"] or parts["links"]):
         return None
     return Path(os.path.normpath(directory / target))
 
@@ -147,7 +154,7 @@ def relocate(line: str, directory: Path, root: Path) -> str:
     if path is None:
         return line
     if not path.is_relative_to(root) and path.resolve().is_relative_to(root.resolve()):
-        path = root / path.resolve().relative_to(root.resolve())
+        path = root / path.resolve().relative_to(root.resolve())  # a symbolic link leads into the project
     if path.is_relative_to(root):
         name = "." if path == root else f"./{path.relative_to(root).as_posix()}"
         option = "--find-links " if parts["links"] else ""
@@ -162,7 +169,7 @@ def relocate(line: str, directory: Path, root: Path) -> str:
 
 
 def parse(line: str) -> Requirement | None:
-    """Return None for an option, and for a path or URL without a name."""
+    """Return the requirement, with its name normalized; None for an option, and for a path or URL without a name."""
     if local_path(line, Path()) is not None:
         return None
     without_options = re.split(r"\s+--", line)[0]
@@ -180,12 +187,13 @@ def package_name(line: str) -> str:
         return requirement.name
     if name := _parts(line)["name"]:
         return canonicalize_name(name)
-    if found := re.search(r"[#&]egg=(?P<egg>[\w.-]+)|(?P<file>[\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b", line):
+    if found := _NAME_IN_URL.search(line):
         return canonicalize_name(found["egg"] or found["file"])
     return ""
 
 
 def applies(requirement: Requirement, platform: dict[str, str], extras: Iterable[str] = ()) -> bool:
+    """Return True if a machine of this kind installs the requirement, for a package with these extras."""
     marker = requirement.marker
     return marker is None or any(marker.evaluate(platform | {"extra": extra}) for extra in ("", *extras))
 

@@ -39,31 +39,25 @@ RESERVED_NAMES = {*_SCRIPTS, "environment", "fingerprint", "format", "installed"
 
 @dataclass(frozen=True, kw_only=True)
 class Release:
-    """The content of release.json, which later versions of litefs_django read, too.
-
-    Releases with the same `venv` share their virtual environment. Only a release with another `fingerprint` needs a
-    restart of litefs_run. `directories` outlive the release. `uploads` is MEDIA_ROOT if uploads are stored in the
-    database instead. Both are relative to the directory `site` of the release.
-
-    `readers` are the nodes with the PRIORITY 0. `requirements_time` is that of the last --update-requirements.
-    """
+    """The content of release.json, which later versions of litefs_django read, too."""
 
     id: str
-    venv: str
-    fingerprint: str
+    venv: str  # releases with the same value share their virtual environment
+    fingerprint: str  # only a release with another value needs a restart of litefs_run
     nodes: list[str]
-    packages: list[str]
+    packages: list[str]  # of Debian
     workers: list[list[str]]
     domain: str
     check_path: str
     other_domains: Sequence[str] = ()
-    directories: Sequence[str] = ()
-    uploads: str = ""
+    # These paths are relative to the directory "site" of the release.
+    directories: Sequence[str] = ()  # they outlive the release
+    uploads: str = ""  # MEDIA_ROOT, if uploads are stored in the database instead
     not_uploads: Sequence[str] = ()
     shared: Mapping[str, str] = field(default_factory=dict)  # the path of each shared directory, by name
     replaced_secrets: Sequence[str] = ()
-    readers: Sequence[str] = ()
-    requirements_time: str = ""
+    readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
+    requirements_time: str = ""  # of the last --update-requirements
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     known_warnings: Sequence[str] = ()  # digests of those that its deploy has shown or counted
     # These are not part of the id, so a new commit of the same files is the same release.
@@ -95,32 +89,47 @@ class _Ids(NamedTuple):
 
 
 class ReleaseBuilder:
-    """`rendered` has the files from templates, and `files` those of the project, by their names in the archive."""
+    """Renders the templates for a site, and writes them into an archive with the project's files."""
 
     def __init__(self, site: Site, requirements: Requirements, files: Mapping[str, Path]) -> None:
         self.site = site
         self.known_warnings: Sequence[str] = ()
         self._requirements = requirements
+        # Both have the names in the archive as their keys.
         self.rendered = dict(self._render())
         self.files = {f"site/{name}": path for name, path in files.items()}
 
     def _outermost_directories(self) -> list[str]:
-        site = self.site
+        """Return DIRECTORIES relative to the deployed directory, without those that are inside another one."""
         root = self._requirements.root
-        paths = {Path(os.path.relpath(site.project / it, root)) for it in site.deploy.directories}
+        paths = {Path(os.path.relpath(self.site.project / name, root)) for name in self.site.deploy.directories}
         return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
 
     def _render(self) -> Iterator[tuple[str, str]]:
+        """Yield the name and the text of each generated file."""
+        values = self._template_values()
+        yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
+        for name, text in own_metadata(self._requirements.root):
+            yield f"metadata/{name}", text
+        for name in _SCRIPTS:
+            yield name, render(self.site.project, name, values)
+        yield "gunicorn.conf.py", render(self.site.project, "gunicorn.conf.py-tpl", values)
+        for node in self.site.deploy.machines:
+            for name, text in self._render_node(node, values):
+                yield f"{node}/{name}", text
+
+    def _template_values(self) -> dict[str, object]:
+        """Return the context of all templates. A project's own templates use these names, too."""
         site = self.site
         deploy = site.deploy
         wheel = f"{own_package.WHEEL_NAME}[{','.join(site.extras)}]"
         kind = "asgi" if site.is_asgi else "wsgi"
-        values = {
+        return {
             "site": site,
             "deploy": deploy,
             "litefs_version": binary.VERSION,
             "directory": shlex.quote(site.project.relative_to(self._requirements.root).as_posix()),
-            "import_paths": [shlex.quote(each) for each in site.import_paths],
+            "import_paths": [shlex.quote(path) for path in site.import_paths],
             "directories": shlex.join(deploy.directories),
             "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
             "shared_static": below_static(deploy.shared_directories),
@@ -134,12 +143,6 @@ class ReleaseBuilder:
             "application": repr(f"{kind}({site.application!r}, {deploy.trusted_proxies!r})"),
             "proxy_fix": PROXY_FIX,
         }
-        yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
-        yield from ((f"metadata/{name}", text) for name, text in own_metadata(self._requirements.root))
-        for name in (*_SCRIPTS, "gunicorn.conf.py"):
-            yield name, render(site.project, name.replace(".py", ".py-tpl"), values)
-        for node in deploy.machines:
-            yield from ((f"{node}/{name}", text) for name, text in self._render_node(node, values))
 
     def _render_node(self, node: str, values: dict[str, object]) -> Iterator[tuple[str, str]]:
         deploy = self.site.deploy
@@ -153,7 +156,7 @@ class ReleaseBuilder:
 
     def _render_schedule(self) -> Iterator[tuple[str, str]]:
         for command, when in self.site.schedule.items():
-            # systemd.service(5), "Command lines"
+            # systemd reads quotes as JSON does, and expands % and $ (systemd.service(5), "Command lines").
             words = (json.dumps(word, ensure_ascii=False) for word in shlex.split(command))
             values = {"command": " ".join(words).replace("%", "%%").replace("$", "$$"), "when": when}
             for kind in ("service", "timer"):
@@ -162,7 +165,7 @@ class ReleaseBuilder:
     def write(
         self, archive: Path, secret: str, replaced_secrets: Sequence[str], requirements_time: str = ""
     ) -> Release:
-        """Write the archive. The id depends on `secret`, so it reveals nothing."""
+        """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
         contents = {name: text.encode() for name, text in self.rendered.items()}
         contents["environment"] = as_shell(site.environment).encode()
@@ -250,6 +253,7 @@ def _mode(name: str) -> int:
 
 
 def _unit(command: str) -> str:
+    """Return the name of the systemd units for a scheduled command."""
     return f"litefs-site-scheduled-{digest(command)}"
 
 

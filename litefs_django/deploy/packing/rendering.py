@@ -15,7 +15,7 @@ _TEMPLATES = Path(__file__).parents[1] / "templates"
 
 
 def render(project: Path, name: str, values: Mapping[str, object]) -> str:
-    """Nothing is escaped: quote the values for the file's format first."""
+    """Return the text of a template. Nothing is escaped: quote the values for the file's format first."""
     engine = Engine(dirs=[str(project / OVERRIDES), str(_TEMPLATES)], autoescape=False)
     context = Context({"layout": layout, **values}, autoescape=False, use_l10n=False)
     try:

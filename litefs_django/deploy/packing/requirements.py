@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
-from importlib import metadata
-from importlib.util import find_spec
 from pathlib import Path
 
 import django
@@ -20,6 +18,7 @@ from litefs_django._litefs.install.extras import REQUIREMENTS
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing import dependency_files, pip_format
 from litefs_django.deploy.packing.declarations import Pyproject
+from litefs_django.deploy.packing.installed import find_metadata, own_requirements, owners_of, with_dependencies
 from litefs_django.deploy.packing.lock_files import LEFT_OUT
 from litefs_django.deploy.packing.pip_format import PLATFORMS, applies, local_path, may_apply, package_name, parse
 
@@ -30,6 +29,7 @@ SERVER_LIMITS = ("gunicorn<28", "uvicorn<0.59", "uvicorn-worker<0.5")
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
 _DJANGO_PROMETHEUS_EXTRA = re.compile(r"\[[^]]*django[-_.]prometheus[^]]*\]", re.IGNORECASE)
 _INSTALLS = re.compile(r"[^-]|-[er]|--(edit|requirem)")  # other lines only set options
+_UNNAMED = re.compile(r"^[-./]|://|\$\{")  # an option, a path, a URL or a variable
 _OLDEST_PYTHON = (3, 11)
 _COMPILER = ("gcc", "libc6-dev", "python3-dev")
 # Packages that publish no wheels for Linux, and what they need from Debian besides the compiler.
@@ -51,13 +51,13 @@ _ADD_COMMANDS = {"uv.lock": "uv add", "poetry.lock": "poetry add", "Pipfile.lock
 
 @dataclass(frozen=True)
 class Requirements:
-    """`root` is the directory to deploy. `source` is the file that names the dependencies, relative to it, or ""."""
+    """The packages that the machines install for the site."""
 
-    root: Path
-    source: str
-    lines: list[str]
-    python: tuple[int, ...]
-    python_reason: str
+    root: Path  # the directory to deploy
+    source: str  # the file that names the dependencies, relative to `root`; "" without one
+    lines: list[str]  # for pip
+    python: tuple[int, ...]  # the oldest version that can run the site
+    python_reason: str  # what needs that version
     constraints: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -73,13 +73,14 @@ class Requirements:
 
     @cached_property
     def _wanted(self) -> list[Requirement]:
-        return [each for each in map(parse, self.lines) if each and may_apply(each)]
+        """The lines with a name that some kind of machine installs."""
+        return [wanted for wanted in map(parse, self.lines) if wanted and may_apply(wanted)]
 
     @property
     def packages(self) -> list[str]:
         """The Debian packages that pip needs to install these lines."""
-        names = {each.name for each in self._wanted if not (each.url or "").endswith(".whl")}
-        names |= {f"{each.name}[{extra}]" for each in self._wanted for extra in each.extras}
+        names = {wanted.name for wanted in self._wanted if not (wanted.url or "").endswith(".whl")}
+        names |= {f"{wanted.name}[{extra}]" for wanted in self._wanted for extra in wanted.extras}
         built = {_BRINGS.get(name, name) for name in names} & set(_SOURCE_ONLY)
         packages = {package for name in built for package in (*_COMPILER, *_SOURCE_ONLY[name])}
         if any("git+" in line for line in self.lines):
@@ -109,11 +110,10 @@ class Requirements:
 
     def conflicts(self, extras: Collection[str], *, is_asgi: bool) -> list[str]:
         """Return a text for each pin that litefs_django, with these extras, or its server cannot work with."""
-        needed = [*_own_requirements(extras), *map(Requirement, self.servers(is_asgi=is_asgi))]
         texts = []
-        for each in needed:
-            if pins := self._pins_against(each):
-                line = f"{each.name}{each.specifier}"
+        for needed in (*own_requirements(extras), *map(Requirement, self.servers(is_asgi=is_asgi))):
+            if pins := self._pins_against(needed):
+                line = f"{needed.name}{needed.specifier}"
                 command = _ADD_COMMANDS.get(Path(self.source).name)
                 fix = f'Run: {command} "{line}"' if command else f'Write "{line}" instead, or pin such a version.'
                 texts.append(f"{self.source} requires {' and '.join(pins)}, but litefs_deploy needs {line}. {fix}")
@@ -122,7 +122,7 @@ class Requirements:
     def _pins_against(self, needed: Requirement) -> list[str]:
         """Return the requirements that exclude `needed` on every kind of machine. pip finds the other conflicts."""
         wanted = (*self._wanted, *map(Requirement, self.constraints))
-        pins = [each for each in wanted if each.name == needed.name and not _overlap(each, needed)]
+        pins = [pin for pin in wanted if pin.name == needed.name and not _overlap(pin, needed)]
         for platform in PLATFORMS:
             is_possible = Version(platform["python_version"]).release >= self.python
             if is_possible and not any(applies(pin, platform) for pin in pins):
@@ -132,48 +132,50 @@ class Requirements:
     def lacking(self, modules: Iterable[str]) -> list[str]:
         """Return "name==version" for the packages with these top-level modules that the machines certainly lack."""
         unnamed = [line for line in self.lines if not parse(line) and _INSTALLS.match(line)]
-        if self.is_locked:
-            names = {each.name for each in self._wanted}
-        else:
-            names, is_complete = _with_dependencies(self._wanted)
-            if unnamed or not is_complete:
-                return []
-        added = [*_own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")]
-        added_names, _ = _with_dependencies(added)
-        names |= added_names
+        provided = self._wanted if self.is_locked else with_dependencies(self._wanted)
+        if not self.is_locked and (unnamed or not all(map(_has_known_dependencies, provided))):
+            return []  # pip may install more than this computer can tell
+        added = with_dependencies([*own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")])
+        names = {wanted.name for wanted in (*provided, *added)}
         names |= {*LEFT_OUT, Pyproject(self.root).name, *map(package_name, unnamed)}
-        return sorted(set(_pins_outside(names, modules, has_unnamed=bool(unnamed))))
+        pins: set[str] = set()
+        for owners in owners_of(modules):
+            # A package from a directory or a URL may be one of the lines without a name.
+            may_be_unnamed = bool(unnamed) and any(owner.read_text("direct_url.json") for owner in owners)
+            if not may_be_unnamed and names.isdisjoint(canonicalize_name(owner.name) for owner in owners):
+                pins.update(f"{owner.name}=={owner.version}" for owner in owners)
+        return sorted(pins)
 
 
-def _pins_outside(names: set[str], modules: Iterable[str], *, has_unnamed: bool) -> Iterator[str]:
-    for owners in _owners(modules):
-        # A package from a directory or a URL may be one of the lines without a name.
-        may_be_unnamed = has_unnamed and any(each.read_text("direct_url.json") for each in owners)
-        if not may_be_unnamed and names.isdisjoint(canonicalize_name(each.name) for each in owners):
-            yield from (f"{each.name}=={each.version}" for each in owners)
+def _has_known_dependencies(wanted: Requirement) -> bool:
+    """Return True if this computer has a version that meets the requirement, or if that does not matter."""
+    installed = find_metadata(wanted.name)
+    if installed is not None:
+        return wanted.specifier.contains(installed["Version"], prereleases=True)
+    # Backports for other versions of Python, and packages that are only compiled in production, bring no apps.
+    return "python_" in str(wanted.marker) or wanted.name in {*_SOURCE_ONLY, "gunicorn"}
 
 
 def find_requirements(project: Path) -> Requirements:
-    """Look beside manage.py, then in the directories above it that belong to the same git repository."""
+    """Read the site's dependencies from a file beside manage.py, or above it in the same git repository."""
     root, path = dependency_files.choose(project)
     pyproject = Pyproject(root)
-    if path is None:
+    if path is None:  # as after startproject
         lines = ["django~={}.{}.0".format(*django.VERSION)]
-        return Requirements(root, "", lines, *_oldest_python(pyproject, "", lines))
+        python, reason = _oldest_python(pyproject, "", lines)
+        return Requirements(root, "", lines, python, reason)
     used: set[Path] = set()
     root, lines = _read_for_machines(root, path, pyproject.name, used)
     for line in lines:
-        if not parse(line) and not re.search(r"^[-./]|://|\$\{", line):
+        if not parse(line) and not _UNNAMED.search(line):
             raise DeployError(f'{path}: "{line}" is not a valid requirement. Write NAME==VERSION.')
     constraint_files: set[Path] = set()
     constraints = _read_constraints(lines, root, constraint_files)
     source = os.path.relpath(path, root)
-    warnings = [
-        f"The machines get the dependencies in {source}, not those in {other.relative_to(root)}. "
-        + _advice(source, other.relative_to(root))
-        for other in dependency_files.ignored_files(project, root, {path.resolve(), *used, *constraint_files})
-    ]
-    return Requirements(root, source, lines, *_oldest_python(pyproject, source, lines), constraints, warnings)
+    ignored = dependency_files.ignored_files(project, root, {path.resolve(), *used, *constraint_files})
+    warnings = [_describe_ignored(other.relative_to(root), source) for other in ignored]
+    python, reason = _oldest_python(pyproject, source, lines)
+    return Requirements(root, source, lines, python, reason, constraints, warnings)
 
 
 def _read_constraints(lines: list[str], root: Path, seen: set[Path]) -> list[str]:
@@ -192,7 +194,7 @@ def _read_for_machines(root: Path, path: Path, project_name: str, used: set[Path
     base = root if path.is_relative_to(root) else path.parent
     lines = _without_own_package(dependency_files.read(root, path, used), base, project_name)
     local_paths = [local_path(line, base) for line in lines]
-    if any(each and not each.is_relative_to(root) for each in local_paths):
+    if any(local and not local.is_relative_to(root) for local in local_paths):
         # The machines also need the other members of the workspace.
         root = base
     return root, [pip_format.relocate(line, base, root) for line in lines]
@@ -209,15 +211,17 @@ def _without_own_package(lines: list[str], directory: Path, project_name: str) -
     return kept
 
 
-def _advice(source: str, ignored: Path) -> str:
+def _describe_ignored(ignored: Path, source: str) -> str:
+    warning = f"The machines get the dependencies in {source}, not those in {ignored}."
     if Path(source).stem not in ("pyproject", "setup"):
-        return f"If they differ, update {source} or remove it."
+        return f"{warning} If they differ, update {source} or remove it."
     if ignored.parts[0].startswith("requirements"):
-        return f'To use that file, write "-r {ignored}" into requirements.txt.'
-    return "To use its versions, export them to requirements.txt."
+        return f'{warning} To use that file, write "-r {ignored}" into requirements.txt.'
+    return f"{warning} To use its versions, export them to requirements.txt."
 
 
 def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
+    """Return True if the line installs litefs_django, its Go compiler, or the site itself."""
     name = package_name(line)
     path = local_path(line, directory)
     is_checkout = path is not None and os.path.isdir(path / "litefs_django/deploy")
@@ -228,70 +232,18 @@ def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
 
 def own_pin(name: str, extras: Collection[str]) -> str:
     """Return litefs_django's requirement of this package, or "" if these extras do not need it."""
-    return next((f"{name}{each.specifier}" for each in _own_requirements(extras) if each.name == name), "")
-
-
-def _own_requirements(extras: Collection[str]) -> list[Requirement]:
-    try:
-        lines = metadata.requires("litefs-django") or []
-    except metadata.PackageNotFoundError:
-        # make_wheel() reports it.
-        return []
-    return [each for each in map(parse, lines) if each and may_apply(each, extras)]
+    return next((f"{name}{needed.specifier}" for needed in own_requirements(extras) if needed.name == name), "")
 
 
 def _overlap(first: Requirement, second: Requirement) -> bool:
     """Return True if some version meets both. Then there is one at a bound, or just above it."""
     both = first.specifier & second.specifier
-    bounds = [each.version.removesuffix(".*") for each in both if re.match(r"v?\d", each.version)]
+    bounds = [clause.version.removesuffix(".*") for clause in both if re.match(r"v?\d", clause.version)]
     above = []
     for bound in bounds:
         if numbers := re.search(r"\d+(\.\d+)*", bound):
             above.append(f"{numbers[0]}.0.0.1")
     return any(both.contains(version, prereleases=True) for version in ("0", "9999", *bounds, *above))
-
-
-def _with_dependencies(requirements: Iterable[Requirement]) -> tuple[set[str], bool]:
-    """Return the names of these packages and of their dependencies, and whether all are installed as required."""
-    waiting = list(requirements)
-    is_complete = True
-    seen: set[tuple[str, str, frozenset[str]]] = set()
-    while waiting:
-        wanted = waiting.pop()
-        key = (wanted.name, str(wanted.specifier), frozenset(wanted.extras))
-        if key in seen:
-            continue
-        seen.add(key)
-        try:
-            installed = metadata.metadata(wanted.name)
-        except metadata.PackageNotFoundError:
-            # Backports for other versions of Python, and packages that are only compiled in production, bring no apps.
-            is_backport = "python_" in str(wanted.marker)
-            if not is_backport and wanted.name not in {*_SOURCE_ONLY, "gunicorn"}:
-                is_complete = False
-            continue
-        if not wanted.specifier.contains(installed["Version"], prereleases=True):
-            is_complete = False
-        needs = map(parse, installed.get_all("Requires-Dist") or ())
-        waiting += [each for each in needs if each and may_apply(each, wanted.extras)]
-    return {name for name, *_ in seen}, is_complete
-
-
-def _owners(modules: Iterable[str]) -> Iterator[list[metadata.Distribution]]:
-    """Yield, for each module, the distributions that have installed the file from which it is imported."""
-    records = [(each, f"\n{each.read_text('RECORD')}") for each in metadata.distributions()]
-    for module in set(modules):
-        try:
-            spec = find_spec(module)
-        except (ImportError, ValueError):
-            continue
-        if spec and spec.origin:
-            yield [each for each, record in records if _is_in_record(spec.origin, each, record)]
-
-
-def _is_in_record(file: str, distribution: metadata.Distribution, record: str) -> bool:
-    relative = Path(os.path.relpath(file, str(distribution.locate_file(""))))
-    return f"\n{relative.as_posix()}," in record
 
 
 def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[tuple[int, ...], str]:
@@ -303,11 +255,9 @@ def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[t
         version = re.search(r"(?:==|~=|>=)(\d+\.\d+)", str(wanted.specifier))
         if not version or wanted.marker:
             continue
-        try:
-            installed = metadata.metadata(wanted.name)
-        except metadata.PackageNotFoundError:
-            continue
-        if f"{installed['Version']}.".startswith(f"{version[1]}."):
+        installed = find_metadata(wanted.name)
+        # The installed metadata apply only to the same minor version.
+        if installed is not None and f"{installed['Version']}.".startswith(f"{version[1]}."):
             specifiers[f"{wanted.name} {version[1]}"] = str(installed.json.get("requires_python"))
     oldest = [(_OLDEST_PYTHON, "litefs_django")]
     for name, specifier in specifiers.items():
