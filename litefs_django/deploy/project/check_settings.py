@@ -20,6 +20,7 @@ _create = AppConfig.create
 
 
 def _create_tolerant(entry: str) -> AppConfig:
+    """Replace AppConfig.create, so that a refusal of the isolation ends only that app's `ready()`."""
     app = _create(entry)
     app.ready = partial(_run_until_refused, app.ready)  # type: ignore[method-assign]
     return app

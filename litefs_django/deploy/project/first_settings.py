@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from django.conf import global_settings, settings
 from django.core.files.storage import FileSystemStorage
@@ -27,9 +26,11 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
-from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
+from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, LOGS_AND_CACHES, Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
 from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
+
+_KEY_LENGTH = 60  # of a made-up SECRET_KEY; the settings may refuse a short one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,11 +47,12 @@ class FirstArguments:
     dry_run: bool = False
 
     def as_settings(self) -> DeploySettings:
-        named = {f"web{number}": machine for number, machine in enumerate(self.machines, 1)}
-        raw: dict[str, Any] = {"DOMAINS": [self.domain.lower()], "MACHINES": named, "BALANCER": self.balancer}
-        raw["DNS"] = self.dns
+        """Return the LITEFS_DEPLOY that these arguments stand for. Raise DeployError."""
+        machines = {f"web{number}": machine for number, machine in enumerate(self.machines, 1)}
+        raw = {"DOMAINS": [self.domain.lower()], "MACHINES": machines, "BALANCER": self.balancer, "DNS": self.dns}
         if self.witness is not None:
-            raw |= {"MACHINES": named | {"witness": self.witness}, "WITNESSES": ["witness"]}
+            machines["witness"] = self.witness
+            raw["WITNESSES"] = ["witness"]
         return parse_deploy_settings(raw)
 
     def backup_url(self) -> str | None:
@@ -60,11 +62,13 @@ class FirstArguments:
             raise DeployError(f"--backup {validators.redacted(self.backup or '')!r} {error}.") from error
 
     def check_matches(self, file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings) -> None:
+        """Raise DeployError if the existing file contradicts an argument. An option that was not given matches."""
         wanted = self.as_settings()
         if not (
-            (wanted.domains[0], _destinations(wanted)) == (deploy.domains[0], _destinations(deploy))
+            wanted.domains[0] == deploy.domains[0]
+            and _destinations(wanted) == _destinations(deploy)
             and self.backup_url() in (None, loaded.values["LITEFS"].get("BACKUP"))
-            and self.balancer <= deploy.balancer
+            and (deploy.balancer or not self.balancer)
             and self.dns in (None, deploy.dns)
             and self.base_settings in (None, base_module(file.text))
         ):
@@ -80,7 +84,7 @@ def _destinations(deploy: DeploySettings) -> set[tuple[str, bool]]:
 
 
 def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console) -> str:
-    """Return the text of the module."""
+    """Load the site's own settings, ask the owner what they do not show, and return the text of the module."""
     deploy = replace(first.as_settings(), include=[])
     backup = first.backup_url()
     module = _choose_module(file, first)
@@ -110,7 +114,7 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "env_file": file.env_file,
         "key_variable": key_variable,
         "debug_variable": _as_python(_debug_variable(loader, text, loaded)),
-        "domain": json.dumps(deploy.domains[0]),
+        "domain": json.dumps(deploy.domains[0]),  # JSON's strings and lists are valid Python
         "machines": _as_python(deploy.machines),
         "witnesses": json.dumps(deploy.witnesses),
         "balancer": deploy.balancer,
@@ -120,7 +124,8 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "directories": json.dumps(_directories(project), ensure_ascii=False),
-        **{key.lower(): _own_value(loaded, key) for key in ("WORKERS", "SHARED_DIRECTORIES")},
+        "workers": _own_value(loaded, "WORKERS"),
+        "shared_directories": _own_value(loaded, "SHARED_DIRECTORIES"),
         "public_uploads": _public_uploads(file, first, loaded, console),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
@@ -128,6 +133,7 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
 
 
 def _public_uploads(file: SettingsFile, first: FirstArguments, loaded: LoadedSettings, console: Console) -> str:
+    """Return the code for PUBLIC_UPLOADS: the site's own value, or the owner's answer."""
     if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}) or not upload_access.has_uploads():
         return _own_value(loaded, "PUBLIC_UPLOADS")
     if first.dry_run:
@@ -158,26 +164,35 @@ def _choose_module(file: SettingsFile, first: FirstArguments) -> str:
 
 
 def _key_variable(loader: Loader, text: str, loaded: LoadedSettings) -> str:
-    """Return the variable from which the site takes its SECRET_KEY."""
+    """Return the variable from which the site takes its SECRET_KEY.
+
+    The settings load again, with a different value in each candidate. The key then shows which one they have used.
+    """
     if loaded.values.get("SECRET_KEY") == loader.variables["SECRET_KEY"] and "SECRET_KEY" in loaded.variables:
-        names = [name for name in loaded.unset if name.endswith("DJANGO_SECRET_KEY")]  # it may come first
+        # The variable SECRET_KEY may be only the fallback for this one.
+        names = [name for name in loaded.unset if name.endswith("DJANGO_SECRET_KEY")]
     else:
         names = [name for name in loaded.variables if re.fullmatch(r"\w*(SECRET|KEY)", name, re.ASCII)]
-    marks = {f"{name:x<60}": name for name in names}
-    marked = loader.having({name: mark for mark, name in marks.items()}).load_settings(text) if marks else loaded
-    return marks.get(str(marked.values.get("SECRET_KEY")), "SECRET_KEY")
+    if not names:
+        return "SECRET_KEY"
+    values = {name: name.ljust(_KEY_LENGTH, "x") for name in names}
+    key = str(loader.having(values).load_settings(text).values.get("SECRET_KEY"))
+    return next((name for name, value in values.items() if value == key), "SECRET_KEY")
 
 
 def _debug_variable(loader: Loader, text: str, loaded: LoadedSettings) -> dict[str, str]:
     """Return the variable and the value that turn DEBUG off in the site's own settings, if it is on."""
 
-    def debugging(each: LoadedSettings) -> set[str]:
-        return {path for path in each.with_debug if is_in_project(Path(path), loader.project)}
+    def files_with_debug(result: LoadedSettings) -> set[str]:
+        return {path for path in result.with_debug if is_in_project(Path(path), loader.project)}
 
-    for name in dict.fromkeys(name for name in loaded.variables if "DEBUG" in name and debugging(loaded)):
+    before = files_with_debug(loaded)
+    if not before:
+        return {}
+    for name in dict.fromkeys(name for name in loaded.variables if "DEBUG" in name):
         for value in ("False", "0", "false", ""):
             changed = loader.having({name: value}).load_settings(text)
-            if not changed.error and debugging(changed) < debugging(loaded):
+            if not changed.error and files_with_debug(changed) < before:
                 return {name: value}
     return {}
 
@@ -215,24 +230,25 @@ def _place_of_uploads(project: Project) -> str:
 
 def _new_media_root(project: Project) -> str:
     """Return the name of a directory for the uploads; "" if the machines can share the site's own MEDIA_ROOT."""
-    own = project.loaded.values.get("MEDIA_ROOT")
-    if own and project.path(own).is_relative_to(_deployed_root(project.directory)):
-        return ""
+    if own := project.loaded.values.get("MEDIA_ROOT"):
+        try:
+            root = find_requirements(project.directory).root
+        except DeployError:  # the checks report it
+            root = project.directory
+        if project.path(own).is_relative_to(root):
+            return ""
     return unused_media_root(project.directory).name
-
-
-def _deployed_root(directory: Path) -> Path:
-    with suppress(DeployError):  # the checks report it
-        return find_requirements(directory).root
-    return directory
 
 
 def _directories(project: Project) -> list[str]:
     """Return the directories to keep. Several machines do not share them, so they get only those of logs and caches."""
-    written = [(place, path) for place, path in project.written_paths.items() if not project.is_in_media_root(path)]
-    written = [(place, path) for place, path in written if not project.shares(path)]
-    paths = {path for place, path in written if not project.is_cluster or place.startswith(("LOG", "CACHES"))}
-    return sorted(project.name(path) for path in paths if path.suffix not in DATABASE_EXTENSIONS)
+    names = set()
+    for place, path in project.written_paths.items():
+        if project.is_in_media_root(path) or project.shares(path) or path.suffix in DATABASE_EXTENSIONS:
+            continue
+        if not project.is_cluster or place.startswith(LOGS_AND_CACHES):
+            names.add(project.name(path))
+    return sorted(names)
 
 
 def _build_commands(loaded: LoadedSettings) -> Iterator[str]:
@@ -243,6 +259,7 @@ def _build_commands(loaded: LoadedSettings) -> Iterator[str]:
 
 
 def _as_python(texts: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return each key and its text as literals."""
     return [(json.dumps(key, ensure_ascii=False), json.dumps(text, ensure_ascii=False)) for key, text in texts.items()]
 
 

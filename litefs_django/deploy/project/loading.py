@@ -23,7 +23,7 @@ from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImpo
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.packing.import_paths import is_in_project
 
-PLACEHOLDER = "48151"  # also a number, or a port
+PLACEHOLDER = "48151"  # for a missing variable; valid as a text, a number and a port
 _TRACED_SETTINGS = "litefs_django.deploy.project.traced_settings"
 _CHECK_SETTINGS = "litefs_django.deploy.project.check_settings"
 _VISIT_SETTINGS = "litefs_django.deploy.local.visit_settings"
@@ -31,29 +31,25 @@ _VISIT_SETTINGS = "litefs_django.deploy.local.visit_settings"
 _OF_THE_SYSTEM = re.compile(r"PATH|LANG|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPREFIX)|(LC|LD|DYLD|NIX|CONDA)_\w+")
 _SECRET_KEY = secrets.token_urlsafe(50)
 _TIMEOUT = 300  # seconds
+_ERROR_LINES = 200  # from the end of a failed process's output
 
 
 @dataclass(frozen=True, kw_only=True)
 class LoadedSettings:
-    """`base` has the values of the site's own module. `with_debug` are the imported files in which DEBUG is true.
-
-    The settings have read the `files` and the `variables`, some of them `unset`. They fail without the
-    `stand_ins`, which are variables with made-up values or with those of this computer. `online_reason` says why
-    they were loaded with the network.
-    """
+    """The values of the machines' settings, and what the settings have used while they ran."""
 
     values: Mapping[str, Any]
-    base: Mapping[str, Any]
-    variables: Sequence[str]
-    unset: Sequence[str]
-    files: Sequence[str]
-    with_debug: Sequence[str]
-    error: str
-    stand_ins: Mapping[str, str]
-    online_reason: str = ""
+    base: Mapping[str, Any]  # the values of the site's own module
+    variables: Sequence[str]  # the names that the settings have read, in order
+    unset: Sequence[str]  # those of them that have no value
+    files: Sequence[str]  # opened or imported
+    with_debug: Sequence[str]  # the imported files in which DEBUG is true
+    error: str  # the end of the traceback, or ""
+    stand_ins: Mapping[str, str]  # missing variables that the settings need, with made-up or local values
+    online_reason: str = ""  # why the settings needed the network, if they did
 
     def has_app(self, name: str) -> bool:
-        return any(each.partition(".apps.")[0] == name for each in self.values.get("INSTALLED_APPS", ()))
+        return any(entry.partition(".apps.")[0] == name for entry in self.values.get("INSTALLED_APPS", ()))
 
     def texts(self) -> Iterator[tuple[str, str, str]]:
         """Yield each string and path, after its setting's name and its place, like HUEY["filename"]."""
@@ -70,17 +66,18 @@ def base_module(text: str) -> str:
 
 @dataclass(frozen=True)
 class Loader:
-    """`project` is the directory of manage.py. Its process gets only `variables`, and writes only in `temporary`."""
+    """Runs the site's manage.py in isolation, with the machines' settings. Its methods raise DeployError."""
 
-    project: Path
-    variables: Mapping[str, str]
-    temporary: Path
+    project: Path  # the directory of manage.py
+    variables: Mapping[str, str]  # the whole environment of the process
+    temporary: Path  # the only directory in which it may write
     has_online_settings: bool = False
 
     @classmethod
     def for_checkout(cls, project: Path, temporary: Path) -> Loader:
-        path = os.pathsep.join(os.path.abspath(each) for each in sys.path if each)
-        return cls(project, {**os.environ, **_of_the_machines(temporary), "PYTHONPATH": path}, temporary)
+        """Return a loader for the owner's own files, with the variables and the import paths of this process."""
+        path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path if entry)
+        return cls(project, {**os.environ, **_prepare_home(temporary), "PYTHONPATH": path}, temporary)
 
     @classmethod
     def for_release(
@@ -91,14 +88,15 @@ class Loader:
         for name, source in files.items():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source, copy / name)
-        libraries = [os.path.abspath(each) for each in sys.path if each and not is_in_project(Path(each), root)]
+        libraries = [os.path.abspath(entry) for entry in sys.path if entry and not is_in_project(Path(entry), root)]
         variables = {name: value for name, value in os.environ.items() if _OF_THE_SYSTEM.fullmatch(name)}
-        variables |= _of_the_machines(temporary) | {"USER": "litefs-site", "LOGNAME": "litefs-site"}
+        variables |= _prepare_home(temporary) | {"USER": "litefs-site", "LOGNAME": "litefs-site"}
         variables["HOME"] = variables["LITEFS_OFFLINE_PATH"]
-        variables["PYTHONPATH"] = os.pathsep.join([*(str(copy / each) for each in import_paths), *libraries])
+        variables["PYTHONPATH"] = os.pathsep.join([*(str(copy / path) for path in import_paths), *libraries])
         return cls(copy / project.relative_to(root), variables, temporary)
 
     def having(self, variables: Mapping[str, str]) -> Loader:
+        """Return a loader with further variables. Their PYTHONPATH goes before this loader's."""
         paths = filter(None, [variables.get("PYTHONPATH"), self.variables["PYTHONPATH"]])
         return replace(self, variables={**self.variables, **variables, "PYTHONPATH": os.pathsep.join(paths)})
 
@@ -107,24 +105,28 @@ class Loader:
         return replace(self.having(loaded.stand_ins), has_online_settings=bool(loaded.online_reason))
 
     def load_settings(self, text: str) -> LoadedSettings:
-        """Make up the variables that are missing, one after the other, so that the owner learns of all at once."""
+        """Run this text of a settings module. Make up missing variables, so that the owner learns of all at once."""
         loaded = self._load(text, {})
         while loaded.error and loaded.unset:
-            attempts = (self._load(text, {**loaded.stand_ins, name: value}) for name, value in _guesses(loaded))
-            # The settings have come further if they have asked for another variable.
-            further = next((it for it in attempts if not it.error or set(it.variables) - set(loaded.variables)), None)
-            if further is None:
-                break
-            loaded = replace(further, online_reason=further.online_reason or loaded.online_reason)
+            for name, value in _guesses(loaded):
+                attempt = self._load(text, {**loaded.stand_ins, name: value})
+                # The settings have come further if they have asked for another variable.
+                if not attempt.error or set(attempt.variables) - set(loaded.variables):
+                    break
+            else:
+                return loaded
+            loaded = replace(attempt, online_reason=attempt.online_reason or loaded.online_reason)
         return loaded
 
     def load_valid_settings(self, text: str, env_file: str) -> LoadedSettings:
+        """Like `load_settings`, but raise the error of the settings."""
         loaded = self.load_settings(text)
         if loaded.error:
             raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {env_file}.")
         return loaded
 
     def _load(self, text: str, stand_ins: Mapping[str, str]) -> LoadedSettings:
+        """Run the settings offline. If they fail because they were refused a service, run them again online."""
         request = {"text": text, "filename": str(self.project / layout.SETTINGS_FILE), "base": base_module(text)}
         loader = self.having(stand_ins)
 
@@ -151,15 +153,16 @@ class Loader:
         try:
             found = self._run(isolation, _CHECK_SETTINGS, ["litefs_deploy", "--task=describe"], arguments)
         except DeployError as error:
-            if refused := [each.reason for each in isolation.refusals() if not each.is_in_settings]:
+            if refused := [refusal.reason for refusal in isolation.refusals() if not refusal.is_in_settings]:
                 raise type(error)(
                     f"{error}\nThe checks run the site in isolation, but {refused[-1]}. If that is the cause, "
                     f'skip this code if "{layout.REHEARSAL}" is in os.environ.'
                 ) from error
             raise
-        return found, [it.reason for it in isolation.refusals() if it.kind in ("service", "file")]
+        return found, [refusal.reason for refusal in isolation.refusals() if refusal.kind in ("service", "file")]
 
     def find_pending(self, **arguments: object) -> dict[str, Any]:
+        """Return the result of the task `find_pending`."""
         return self._run(self._isolation(), _CHECK_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)
 
     def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:
@@ -172,6 +175,7 @@ class Loader:
         return Isolation(directory, [self.temporary], has_online_settings=self.has_online_settings)
 
     def _run(self, isolation: Isolation, module: str, arguments: Sequence[str], request: object) -> dict[str, Any]:
+        """Run manage.py with this settings module, and with the request as JSON on stdin. Return its result."""
         try:
             ended = subprocess.run(
                 [*ISOLATED_PYTHON, "manage.py", *arguments],
@@ -186,7 +190,8 @@ class Loader:
             reason = f"Timed out after {_TIMEOUT} s. Check whether the settings or an app connect to a server."
             raise as_loading_error(reason) from None
         if ended.returncode:
-            raise as_loading_error("\n".join(ended.stderr.strip().removeprefix("CommandError: ").splitlines()[-200:]))
+            lines = ended.stderr.strip().removeprefix("CommandError: ").splitlines()
+            raise as_loading_error("\n".join(lines[-_ERROR_LINES:]))
         if layout.RESULT not in ended.stdout:
             raise DeployError(
                 "manage.py ignores DJANGO_SETTINGS_MODULE, so the machines would use other settings. In manage.py, "
@@ -196,6 +201,7 @@ class Loader:
 
 
 def as_loading_error(reason: str) -> DeployError:
+    """Return the exception for a traceback of the site's process. The two usual causes get their fix."""
     failure = "The site cannot be loaded with the machines' settings"
     found = re.search(r"^.*No module named '(\w+).*", reason, re.MULTILINE)
     if found and found[1] not in sys.modules and find_spec(found[1]) is None:
@@ -212,7 +218,8 @@ def as_loading_error(reason: str) -> DeployError:
     return DeployError(f"{failure}:\n{reason}")
 
 
-def _of_the_machines(temporary: Path) -> dict[str, str]:
+def _prepare_home(temporary: Path) -> dict[str, str]:
+    """Create a home directory in `temporary`. Return stand-ins for the variables that a machine sets."""
     (temporary / "home/tmp").mkdir(parents=True, exist_ok=True)
     return {
         "TMPDIR": str(temporary / "home/tmp"),
@@ -238,15 +245,23 @@ def example_value(name: str) -> str:
 def _guesses(failed: LoadedSettings) -> Iterator[tuple[str, str]]:
     """Yield variables and values that may mend the error."""
     # One variable of this computer, such as DATABASE_URL, may make several others unnecessary.
-    yield from ((name, os.environ[name]) for name in failed.unset[-3:] if _is_database_url(name) and name in os.environ)
-    reason = failed.error.rpartition("\n")[2]
-    named = [name for name in failed.unset if re.search(rf"\b{re.escape(name)}\b", reason)] or failed.unset
-    yield from ((named[-1], value) for value in _stand_ins(named[-1]))
+    for name in failed.unset[-3:]:
+        if _is_database_url(name) and name in os.environ:
+            yield name, os.environ[name]
+    # The likely cause is the last variable that the exception names, or else the last one that was read.
+    exception = failed.error.rpartition("\n")[2]
+    named = [name for name in failed.unset if re.search(rf"\b{re.escape(name)}\b", exception)]
+    cause = (named or failed.unset)[-1]
+    for value in _stand_ins(cause):
+        yield cause, value
 
 
-def _stand_ins(name: str) -> list[str]:
-    """Return values that the settings may accept. No server has these addresses."""
-    values = [example_value(name)] if example_value(name) != "..." else []
+def _stand_ins(name: str) -> Iterator[str]:
+    """Yield values that the settings may accept. No server has these addresses."""
+    if example_value(name) != "...":
+        yield example_value(name)
     if re.search("UR[LI]|DSN|ORIGIN", name):
-        values += [f"{scheme}://{PLACEHOLDER}.invalid/" for scheme in ("https", "redis", "smtp")]
-    return [*values, *([f"{PLACEHOLDER}.invalid"] if "HOST" in name else []), PLACEHOLDER, "False", ""]
+        yield from (f"{scheme}://{PLACEHOLDER}.invalid/" for scheme in ("https", "redis", "smtp"))
+    if "HOST" in name:
+        yield f"{PLACEHOLDER}.invalid"
+    yield from (PLACEHOLDER, "False", "")

@@ -25,27 +25,27 @@ _NOT_WRITTEN = re.compile(
 )
 _OF_JAVASCRIPT = {"node_modules", "dist", "build"}
 DATABASE_EXTENSIONS = (".sqlite3", ".sqlite", ".db")
+LOGS_AND_CACHES = ("LOG", "CACHES")  # the names of their settings begin with these
 
 
 @dataclass(frozen=True, kw_only=True)
 class Project:
-    """`directory` is that of manage.py, in or below `root`. `loaded` has the machines' settings, from the checkout.
+    """The checkout, as one deployment's settings see it."""
 
-    `file` is the name of the deployment's settings file. `foreign` are the secrets of other deployments.
-    """
-
-    directory: Path
-    root: Path
+    directory: Path  # of manage.py
+    root: Path  # the directory to deploy: the same, or one above it
     deployment: str
-    file: str
+    file: str  # the name of the deployment's settings file
     deploy: DeploySettings
-    loaded: LoadedSettings
-    foreign: Collection[Path] = ()
+    loaded: LoadedSettings  # the machines' settings, loaded from the checkout
+    foreign: Collection[Path] = ()  # the files with the secrets of other deployments
 
     def path(self, name: str) -> Path:
+        """Return the absolute path for a name in the settings, which may be relative to manage.py."""
         return Path(os.path.normpath(self.directory / name))
 
     def name(self, path: Path) -> str:
+        """Return a path relative to manage.py."""
         return os.path.relpath(path, self.directory)
 
     def matches(self, pattern: str) -> list[Path]:
@@ -56,17 +56,18 @@ class Project:
         return [self.path(name) for name in glob.glob(pattern, root_dir=self.directory, recursive=True)]
 
     def keeps(self, path: Path) -> bool:
-        return any(map(path.is_relative_to, self.kept))
+        return any(path.is_relative_to(directory) for directory in self.kept)
 
     def shares(self, path: Path) -> bool:
-        return any(map(path.is_relative_to, self.shared.values()))
+        return any(path.is_relative_to(directory) for directory in self.shared.values())
 
     def is_local_data(self, place: str) -> bool:
         """Return True if the setting names a log, a cache or a SQLite database, which machines cannot share."""
-        is_database = any(it == place and path.suffix in DATABASE_EXTENSIONS for _, it, path in self.named_paths())
-        return is_database or place.startswith(("LOG", "CACHES"))
+        databases = [named_at for _, named_at, path in self.named_paths() if path.suffix in DATABASE_EXTENSIONS]
+        return place in databases or place.startswith(LOGS_AND_CACHES)
 
     def is_in_media_root(self, path: Path) -> bool:
+        """Return True for a path among the uploads. A MEDIA_ROOT that also has the code does not count."""
         root = self.path(self.loaded.values.get("MEDIA_ROOT") or "")
         return path.is_relative_to(root) and not self.directory.is_relative_to(root)
 
@@ -96,10 +97,12 @@ class Project:
         )
 
     def _included(self) -> list[Path]:
+        """Return the paths to ship although git ignores them. Without INCLUDE: static files and translations."""
         if self.deploy.include is not None:
             return [path for pattern in self.deploy.include for path in self.matches(pattern)]
-        static = [each for each in self.static_directories if each != local_uploads()]
-        return [*static, *(path for each in self.locale_directories for path in each.rglob("*.mo"))]
+        static = [directory for directory in self.static_directories if directory != local_uploads()]
+        translations = [path for directory in self.locale_directories for path in directory.rglob("*.mo")]
+        return static + translations
 
     @cached_property
     def app_directories(self) -> list[Path]:
@@ -107,7 +110,8 @@ class Project:
 
     @property
     def static_directories(self) -> list[Path]:
-        named = [it[-1] if isinstance(it, list) else it for it in self.loaded.values.get("STATICFILES_DIRS", ())]
+        entries = self.loaded.values.get("STATICFILES_DIRS", ())
+        named = [entry[-1] if isinstance(entry, list) else entry for entry in entries]  # or (prefix, path)
         return [*map(self.path, named), *(app / "static" for app in self.app_directories)]
 
     @property
@@ -117,7 +121,7 @@ class Project:
 
     @property
     def template_directories(self) -> list[Path]:
-        named = [each for engine in self.loaded.values.get("TEMPLATES", ()) for each in engine.get("DIRS", ())]
+        named = [name for engine in self.loaded.values.get("TEMPLATES", ()) for name in engine.get("DIRS", ())]
         of_apps = [app / kind for app in self.app_directories for kind in ("templates", "jinja2")]
         return [*map(self.path, named), *of_apps]
 
@@ -125,15 +129,17 @@ class Project:
         """Yield the paths in the project that the settings name, like `LoadedSettings.texts`."""
         for name, place, text in self.loaded.texts():
             is_path = text.startswith(("/", "sqlite:///")) or (name == "LOGGING" and place.endswith('["filename"]'))
-            path = self.path(text.removeprefix("sqlite:///")) if is_path and text.isprintable() else None
-            if path and is_in_project(path, self.root):
+            if not is_path or not text.isprintable():
+                continue
+            path = self.path(text.removeprefix("sqlite:///"))
+            if is_in_project(path, self.root):
                 yield name, place, path
 
     @cached_property
     def written_paths(self) -> dict[str, Path]:
         """The directories and SQLite files into which the site seems to write, by their place in the settings."""
         replaced = (self.loaded.values.get("MEDIA_ROOT") or "", self.loaded.base.get("STATIC_ROOT") or "")
-        excluded = {*self._filled, *map(self.path, replaced), local_uploads()}
+        excluded = {*self._release_content, *map(self.path, replaced), local_uploads()}
         found = {}
         for name, place, path in self.named_paths():
             parts = path.relative_to(self.root).parts
@@ -144,16 +150,19 @@ class Project:
         return found
 
     @cached_property
-    def _filled(self) -> set[Path]:
+    def _release_content(self) -> set[Path]:
         """The release's files, except for placeholders, and the directories above them."""
         content = (path for path in self.files.shipped.values() if not path.name.lower().startswith((".", "readme")))
-        return {each for path in content for each in (path, *path.parents)}
+        return {above for path in content for above in (path, *path.parents)}
 
     def _written_path(self, path: Path, *, is_log: bool) -> Path | None:
-        if os.path.isdir(path) or not ("." in path.name or os.path.isfile(path)):
+        """Return what the machines must keep for a path in the settings; None if they need not or cannot keep it."""
+        is_file = not os.path.isdir(path) and (os.path.isfile(path) or "." in path.name)  # it may not exist yet
+        if not is_file:
             return path
         if not is_log and path.suffix not in DATABASE_EXTENSIONS:
             return None
-        if path.parent not in self._filled:
+        if path.parent not in self._release_content:
             return path.parent
+        # The file lies among the code, so its directory cannot be kept.
         return None if is_log or path in local_databases().values() else path

@@ -26,11 +26,11 @@ _ENV_FILE = re.compile(r"""^[^#\n]*["']ENV_FILE["']\]?\s*[:=]\s*["']([^"']+)["']
 
 @dataclass(frozen=True)
 class SettingsFile:
-    """`project` is the directory of manage.py. `text` is empty before the first deploy."""
+    """The file litefs_settings.py, or litefs_settings_NAME.py for another deployment than production."""
 
-    project: Path
-    name: str
-    text: str = ""
+    project: Path  # the directory of manage.py
+    name: str  # of the deployment
+    text: str = ""  # empty before the first deploy
 
     @classmethod
     def read(cls, project: Path, name: str) -> SettingsFile:
@@ -42,25 +42,30 @@ class SettingsFile:
 
     @property
     def path(self) -> Path:
-        return self.project / f"{layout.SETTINGS_MODULE}{'' if self.name == PRODUCTION else f'_{self.name}'}.py"
+        suffix = "" if self.name == PRODUCTION else f"_{self.name}"
+        return self.project / f"{layout.SETTINGS_MODULE}{suffix}.py"
 
     @property
     def env_file(self) -> str:
         """ENV_FILE as the text names it. The settings may need the variables in order to load."""
-        return str([f".env.{self.name}", *_ENV_FILE.findall(self.text)][-1])
+        named: list[str] = _ENV_FILE.findall(self.text)
+        return named[-1] if named else f".env.{self.name}"
 
     def others(self) -> list[SettingsFile]:
         """Return the project's other deployments."""
         prefix = f"{layout.SETTINGS_MODULE}_"
         stems = (path.stem.removeprefix(prefix) for path in self.project.glob(f"{prefix}*.py"))
         found = (self.read(self.project, name) for name in sorted({PRODUCTION, *stems} - {self.name}))
-        return [each for each in found if "LITEFS_DEPLOY" in each.text]
+        return [file for file in found if "LITEFS_DEPLOY" in file.text]
 
     def load(self, checkout: Loader) -> tuple[DeploySettings, LoadedSettings]:
+        """Run the file in isolation. Return its LITEFS_DEPLOY, and all its settings. Raise DeployError."""
         if base_module(self.text) == layout.SETTINGS_MODULE:
             raise DeployError(f"{self.path} imports production's machines and backup. Import the site's own settings.")
         deploy, loaded = self._load(checkout, self.env_file)
-        return (deploy, loaded) if deploy.env_file == self.env_file else self._load(checkout, deploy.env_file)
+        if deploy.env_file != self.env_file:  # the file computes ENV_FILE, so it has got the wrong variables
+            return self._load(checkout, deploy.env_file)
+        return deploy, loaded
 
     def _load(self, checkout: Loader, env_file: str) -> tuple[DeploySettings, LoadedSettings]:
         variables = readable_variables(self.project / Path(env_file).expanduser())
@@ -108,14 +113,13 @@ def choose_deployment(project: Path, name: str | None) -> SettingsFile:
     module = settings.SETTINGS_MODULE or ""
     if not chosen.text or is_default_module(project, module):
         return chosen
-    return _deployment_of(module, chosen, is_named=name is not None)
-
-
-def _deployment_of(module: str, chosen: SettingsFile, *, is_named: bool) -> SettingsFile:
-    meant = [each for each in (chosen, *chosen.others()) if module in (base_module(each.text), each.path.stem)]
-    if chosen in meant or (not meant and (is_named or is_for_development(module))):
+    # The owner has chosen other settings than those of manage.py, and may mean another deployment with them.
+    meant = [file for file in (chosen, *chosen.others()) if module in (base_module(file.text), file.path.stem)]
+    if chosen in meant:
         return chosen
-    if not is_named and len(meant) == 1:
+    if not meant and (name is not None or is_for_development(module)):
+        return chosen
+    if name is None and len(meant) == 1:
         return meant[0]
     raise _as_other_site(chosen)
 
@@ -129,7 +133,7 @@ def check_same_site(file: SettingsFile, deploy: DeploySettings) -> None:
 
 def check_variables(file: SettingsFile, loaded: LoadedSettings) -> None:
     """Raise DeployError if the settings read a variable that names another deployment, like DJANGO_ENV=staging."""
-    others = {"staging", *(each.name for each in file.others())} - {file.name}
+    others = {"staging", *(other.name for other in file.others())} - {file.name}
     for name in loaded.variables:
         value = os.environ.get(name, "")
         if value.lower() in others:

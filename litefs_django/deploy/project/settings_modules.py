@@ -11,6 +11,7 @@ _PRODUCTION = "prod|production|live"
 
 
 def _is_named(stem: str, words: str) -> bool:
+    """Return True for one of these words, also with "settings" before or after it."""
     return re.fullmatch(rf"(settings_?)?({words})(_?settings)?", stem) is not None
 
 
@@ -20,22 +21,28 @@ def is_for_development(module: str) -> bool:
 
 def modules_for(deployment: str, module: str) -> dict[str, Path]:
     """Return the settings for a deployment, or else for production, that lie beside or in `module`."""
-    found = sorted(_modules_near(module).items())
+    nearby = sorted(_modules_near(module).items())
     choices = [_PRODUCTION] if _is_named(deployment, _PRODUCTION) else [deployment, _PRODUCTION]
     for words in choices:
-        named = ((name, path) for name, path in found if _is_named(path.stem, words))
-        if modules := {name: it for name, it in named if re.search(rb"(?m)^[A-Z_]+\b|import \*", it.read_bytes())}:
-            return modules
+        if found := {name: path for name, path in nearby if _is_named(path.stem, words) and _has_settings(path)}:
+            return found
     return {}
 
 
 def _modules_near(module: str) -> dict[str, Path]:
+    """Return the files beside and in `module` by their dotted names, without importing them."""
     found: dict[str, Path] = {}
-    for own in (Path(entry, *module.split(".")) for entry in sys.path):
+    parent = module.rpartition(".")[0]
+    for entry in sys.path:
+        own = Path(entry, *module.split("."))
         if own.is_dir() or own.with_suffix(".py").is_file():
-            for package, directory in ((module.rpartition(".")[0], own.parent), (module, own)):
+            for package, directory in ((parent, own.parent), (module, own)):
                 found |= {f"{package}.{path.stem}".lstrip("."): path.resolve() for path in directory.glob("*.py")}
     return found
+
+
+def _has_settings(path: Path) -> bool:
+    return re.search(rb"(?m)^[A-Z_]+\b|import \*", path.read_bytes()) is not None
 
 
 def is_complete(path: Path) -> bool:

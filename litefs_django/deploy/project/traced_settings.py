@@ -11,6 +11,7 @@ import os
 import sys
 import traceback
 from collections.abc import Mapping
+from types import ModuleType
 from typing import Any
 
 from litefs_django._litefs.config.plain_values import as_plain
@@ -24,7 +25,7 @@ def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
-    """Return the fields of `LoadedSettings`."""
+    """Run the text as a module that imports the settings `base`. Return the fields of `LoadedSettings`."""
     isolation = Isolation.inherited()
     variables: list[str] = []
     opened: list[str] = []
@@ -47,6 +48,7 @@ def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
             own.update(_settings(vars(sys.modules[base])))
         return module
 
+    # os.getenv(), os.environ.get() and the operator "in" all call this method.
     type(os.environ).__getitem__ = on_variable  # type: ignore[method-assign]
     sys.addaudithook(on_event)
     before = set(sys.modules)
@@ -58,20 +60,22 @@ def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
             exec(compile(text, filename, "exec"), namespace)
     except (Exception, SystemExit) as error:
         failure = error
-    read = list(variables)
-    modules = [vars(sys.modules[name]) for name in set(sys.modules) - before if type(sys.modules[name]) is type(sys)]
-    sources = {module["__file__"]: module.get("DEBUG") for module in modules if module.get("__file__")}
+    read = list(variables)  # the lines below read variables, too
+    imported = [sys.modules[name] for name in set(sys.modules) - before]
+    modules = [vars(module) for module in imported if type(module) is ModuleType]
+    debug_by_file = {module["__file__"]: module.get("DEBUG") for module in modules if module.get("__file__")}
     return {
         "values": _settings(namespace),
         "base": own,
         "variables": read,
         "unset": [name for name in read if name not in os.environ],
-        "files": [os.path.abspath(path) for path in (*opened, *sources)],
-        "with_debug": [path for path, debug in sources.items() if isinstance(debug, int | str) and debug],
+        "files": [os.path.abspath(path) for path in (*opened, *debug_by_file)],
+        "with_debug": [path for path, debug in debug_by_file.items() if isinstance(debug, int | str) and debug],
         "error": "".join(traceback.format_exception(failure, limit=-4, chain=False)).strip() if failure else "",
     }
 
 
-sys.stdout.write(f"\n{layout.RESULT}{json.dumps(_trace(**json.load(sys.stdin)))}\n")
+_result = _trace(**json.load(sys.stdin))
+sys.stdout.write(f"\n{layout.RESULT}{json.dumps(_result)}\n")
 sys.stdout.flush()
-os._exit(0)
+os._exit(0)  # sys.exit() would wait for the threads that the settings have started

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -15,11 +15,10 @@ from django.views.static import serve
 from litefs_django.checks.caches_sessions_uploads import file_fields, is_on_disk
 from litefs_django.deploy.console import Console
 
-_READERS = {
-    True: "everyone who has an upload's URL can read it, as with nginx",
-    False: "only a signed link, such as file.url, opens an upload",
+_ANSWERS = {
+    "everyone": "everyone who has an upload's URL can read it, as with nginx",
+    "signed": "only a signed link, such as file.url, opens an upload",
 }
-_ANSWERS = {"everyone": True, "signed": False}
 
 
 def has_uploads() -> bool:
@@ -31,42 +30,49 @@ def suggests_everyone() -> bool:
     if apps.is_installed("wagtail.documents"):
         return False
     path = f"{settings.MEDIA_URL}a.jpg"
-    with suppress(Exception):  # the checks report a site that does not load
+    try:
         if settings.MEDIA_URL == "/" or import_string("litefs_django.files.signed_storage.requires_login")():
             return False
-        # Mezzanine's runserver serves the uploads like static files.
-        app = get_commands()["runserver"]
-        if not app.startswith("django."):
-            with suppress(Exception):
-                command = load_command_class(app, "runserver")
-                handler = command.get_handler(use_static_handler=True, insecure_serving=False)  # type: ignore[attr-defined]
-                if handler._should_handle(path):
-                    return True
-        return resolve(path).func is serve
-    return False
+        return _is_served_as_static(path) or resolve(path).func is serve
+    except Exception:  # no URL pattern matches, or the site does not load, which the checks report
+        return False
+
+
+def _is_served_as_static(path: str) -> bool:
+    """Return True if an app's own runserver serves this path like a static file, as Mezzanine's does."""
+    app = get_commands()["runserver"]
+    if app.startswith("django."):
+        return False
+    try:
+        command: Any = load_command_class(app, "runserver")
+        return bool(command.get_handler(use_static_handler=True, insecure_serving=False)._should_handle(path))
+    except Exception:  # the command of another app need not have these methods
+        return False
 
 
 def assume(console: Console, subject: str) -> bool:
     """Print the suggested answer, and return True if it is "everyone"."""
-    is_public = suggests_everyone()
-    console.note(f"{subject} that {_READERS[is_public]}. {_reason(is_public)} The first deploy asks.")
-    return is_public
+    answer, reason = _suggest()
+    console.note(f"{subject} that {_ANSWERS[answer]}. {reason} The first deploy asks.")
+    return answer == "everyone"
 
 
 def ask(console: Console, file: str) -> bool:
     """Return True only if the owner has typed that everyone may read the uploads."""
     if console.is_interactive and sys.stdin.isatty():
-        is_public = suggests_everyone()
-        options = "".join(f"\n  {word}: {_READERS[value]}" for word, value in _ANSWERS.items())
-        suggestion = "everyone" if is_public else "signed"
-        console.note(f"Who may read the uploads?{options}\n{_reason(is_public)} Suggested answer: {suggestion}")
-        return _ANSWERS[console.choose(_ANSWERS)]
+        suggestion, reason = _suggest()
+        options = "".join(f"\n  {answer}: {meaning}" for answer, meaning in _ANSWERS.items())
+        console.note(f"Who may read the uploads?{options}\n{reason} Suggested answer: {suggestion}")
+        return console.choose(_ANSWERS) == "everyone"
     fix = f'To change that, set "PUBLIC_UPLOADS" in {file}.'
-    console.note(f"The deploy is not interactive, so {_READERS[False]}. {fix}")
+    console.note(f"The deploy is not interactive, so {_ANSWERS['signed']}. {fix}")
     return False
 
 
-def _reason(is_public: bool) -> str:
+def _suggest() -> tuple[str, str]:
+    """Return the suggested answer, and a sentence with its reason."""
+    if suggests_everyone():
+        return "everyone", "Your development server gives them to everyone."
     if apps.is_installed("wagtail.documents"):
-        return "Wagtail's private documents are among the uploads."
-    return f"Your development server {'gives' if is_public else 'does not give'} them to everyone."
+        return "signed", "Wagtail's private documents are among the uploads."
+    return "signed", "Your development server does not give them to everyone."
