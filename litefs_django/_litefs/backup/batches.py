@@ -23,11 +23,11 @@ _Pages = dict[int, bytes]  # by number
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """`pages` is None for a transaction that only a snapshot can contain. `size` is the file's maximum, in bytes."""
+    """Transactions that become one file."""
 
     header: StoredHeader
-    pages: Callable[[], Iterable[Page]] | None
-    size: int
+    pages: Callable[[], Iterable[Page]] | None  # None for a transaction that only a snapshot can contain
+    size: int  # the file's maximum, in bytes
 
 
 def local_checksum(files: LtxFiles, txid: int) -> int | None:
@@ -74,16 +74,16 @@ def _max_pages(header: Header) -> int:
 class BatchReader:
     """Reads the transactions after `start` from LiteFS's directory `ltx`. All methods raise OSError.
 
-    `floor` is the time of the last transaction. `is_broken` returns True, once, for one with a wrong checksum.
+    `floor` is the time of the last transaction. `find_break` returns True, once, for one with a wrong checksum.
     """
 
     def __init__(
-        self, ltx: Path, start: Header, floor: int, is_broken: Callable[[int], bool] = lambda txid: False
+        self, ltx: Path, start: Header, floor: int, find_break: Callable[[int], bool] = lambda txid: False
     ) -> None:
         self.floor = floor
         self._ltx = ltx
         self._previous = start  # the last transaction of the last batch
-        self._is_broken = is_broken
+        self._find_break = find_break
         self._skipped_txid = 0
 
     @property
@@ -100,7 +100,7 @@ class BatchReader:
         first = next(transactions, None)
         if first is None:
             return None
-        if self._needs_snapshot(first, self._previous):
+        if self._leave_to_snapshot(first, self._previous):
             return Batch(self._advance(first, first, current), None, 0)
         pages = self._read_if_small(first)
         if pages is None:
@@ -141,13 +141,13 @@ class BatchReader:
         # A search for a TXID lists only the files that begin at most this far before it.
         if header.last - first.first >= MAX_TRANSACTIONS:
             return False
-        return not self._needs_snapshot(header, last)
+        return not self._leave_to_snapshot(header, last)
 
-    def _needs_snapshot(self, header: Header, previous: Header) -> bool:
-        """Return True if only a snapshot can contain this transaction."""
+    def _leave_to_snapshot(self, header: Header, previous: Header) -> bool:
+        """Skip the transaction, and return True, if only a snapshot can contain it."""
         # Another page size means a new database with the same name.
-        if header.page_size != previous.page_size or self._is_broken(header.last):
-            # Remember the TXID: the next batch may ask again, and `is_broken` reports a file only once.
+        if header.page_size != previous.page_size or self._find_break(header.last):
+            # Remember the TXID: the next batch may ask again, and `find_break` reports a file only once.
             self._skipped_txid = header.last
         return header.last == self._skipped_txid
 

@@ -33,6 +33,8 @@ WRITE_INTERVAL = 1.05  # seconds; Cloudflare R2 and Google accept one write a se
 _MAX_PARTS = 1000  # Scaleway's limit; Amazon's is 10,000
 _PAGE = 1000  # files in one answer to a listing, or in one deletion
 _SMALL = 256 << 10  # bytes of a request that has the short timeout
+_SHORT_TIMEOUT = 15  # seconds
+_PART_TIMEOUT = 120  # seconds for each PART_SIZE of a larger request
 _FIRST_PATIENCE = 15.0  # seconds of retries if the storage has not answered yet: the URL may be wrong
 
 # Litestream reads the time of the last commit from these metadata. Azure allows no hyphen.
@@ -45,7 +47,7 @@ _MAX_PAUSE = 4.0  # seconds
 
 
 class _RequestFailed(BackupError):
-    """`status` is that of the HTTP response; 0 without one."""
+    """A request has failed with this HTTP status; 0 without a response."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -62,14 +64,15 @@ class Bucket:
         self._is_sorted: bool | None = None  # Storj lists files in any order
         self._sends_checksums = False  # buckets with Object Lock require them, and some services reject them
         self._clients: dict[tuple[int, bool], ObjectStore] = {}
-        self._client(0)
+        self._client(0)  # raises for an invalid URL
 
     def _client(self, size: int, *, with_checksums: bool = False) -> ObjectStore:
         """Return a client for requests with this many bytes."""
         # The timeout is that of a whole request. A request that hangs delays the backup by that time.
-        key = 15 if size <= _SMALL else 120 * max(1, size // PART_SIZE), with_checksums
+        timeout = _SHORT_TIMEOUT if size <= _SMALL else _PART_TIMEOUT * max(1, size // PART_SIZE)
+        key = (timeout, with_checksums)
         if key not in self._clients:
-            self._clients[key] = _connect(self._url, timeout=key[0], with_checksums=with_checksums)
+            self._clients[key] = _connect(self._url, timeout=timeout, with_checksums=with_checksums)
         return self._clients[key]
 
     def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
@@ -79,23 +82,20 @@ class Bucket:
         found: list[Entry] = []
         offset = start if self._is_sorted and not start.endswith("/") else None
         for page in obstore.list(self._client(0), directory, offset=offset, chunk_size=_PAGE):
-            paths = [each["path"] for each in page]
+            entries = [Entry(file["path"], file["size"], file["e_tag"] or str(file["last_modified"])) for file in page]
+            paths = [entry.path for entry in entries]
             if self._is_sorted is None and len(page) == _PAGE:
                 self._is_sorted = paths == sorted(paths)
-                if self._is_sorted:
+                if self._is_sorted:  # begin again, now at the offset
                     return self._list(directory, start, end)
-            found += [
-                Entry(each["path"], each["size"], each["e_tag"] or str(each["last_modified"]))
-                for each in page
-                if start < each["path"] < end
-            ]
+            found += [entry for entry in entries if start < entry.path < end]
             if self._is_sorted and paths[-1] >= end:
                 break
         return found
 
     def directories(self, directory: str) -> list[str]:
         found = self._repeating(lambda: obstore.list_with_delimiter(self._client(0), directory))
-        paths = [*found["common_prefixes"], *(each["path"].rpartition("/")[0] for each in found["objects"])]
+        paths = [*found["common_prefixes"], *(file["path"].rpartition("/")[0] for file in found["objects"])]
         return sorted({path.removeprefix(directory).lstrip("/").partition("/")[0] for path in paths} - {""})
 
     def read(self, path: str, start: int = 0, end: int | None = None) -> bytes:
@@ -105,6 +105,7 @@ class Bucket:
         return bytes(self._repeating(lambda: obstore.get_range(client, path, start=start, end=end), path))
 
     def _repeating(self, request: Callable[[], T], path: str | None = None) -> T:
+        """Return the result of a request, which runs again after temporary errors. `path` is the file that it reads."""
         began = time.monotonic()
         pause = 0.0
         while True:
@@ -136,6 +137,8 @@ class Bucket:
         return self._write_at_once(path, start, attributes)
 
     def _write_at_once(self, path: str, content: bytearray, attributes: Any) -> None:
+        """Send the file in one request. If S3 rejects it, try the other choice of checksums, and keep what works."""
+
         def put(with_checksums: bool) -> None:
             client = self._client(len(content), with_checksums=with_checksums)
             with self._errors():
@@ -153,7 +156,7 @@ class Bucket:
             raise
 
     def _write_parts(self, path: str, content: Iterator[bytes], part_size: int, attributes: Any) -> None:
-        """An earlier, small write has shown if the bucket requires checksums."""
+        """Send the file in parts. An earlier, small write has shown if the bucket requires checksums."""
         client = self._client(part_size, with_checksums=self._sends_checksums)
         # put() would end with a panic if `content` used obstore, too.
         writer = obstore.open_writer(client, path, attributes=attributes, buffer_size=part_size, max_concurrency=1)
@@ -210,7 +213,7 @@ class Bucket:
         self._has_answered = True
 
     def _as_backup_error(self, error: Exception, path: str | None = None) -> BackupError:
-        """`path` is the file that is read."""
+        """Translate an error of obstore, whose HTTP status is only in its text. `path` is the file that is read."""
         found = re.search(r"status code: (\d{3})", str(error))
         status = int(found[1]) if found else 0
         if path is not None and isinstance(error, FileNotFoundError) and "NoSuchBucket" not in str(error):
@@ -254,7 +257,7 @@ def _connect(url: str, *, timeout: int, with_checksums: bool) -> ObjectStore:
     elif endpoint:
         config = {"endpoint" if parts.scheme == "az" else "base_url": endpoint}
     # Only obstore can repeat a part of a large upload.
-    if timeout < 60:
+    if timeout == _SHORT_TIMEOUT:
         retries = 2
         retry_timeout = 5
     else:

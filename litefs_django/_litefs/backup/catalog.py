@@ -19,6 +19,8 @@ T = TypeVar("T")
 
 logger = logging.getLogger("litefs_django.backup")
 
+_NEVER = 1 << 62  # no moment belongs to a history that begins at this time
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
@@ -42,14 +44,11 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """`files` continue a snapshot as far as possible, up to a time.
-
-    `last` is the last file up to that time, also beyond a gap. `later` is the first one after it in each level.
-    """
+    """The files that continue a snapshot as far as possible, up to a time."""
 
     files: Sequence[StoredFile]
-    last: StoredFile | None
-    later: Sequence[StoredFile]
+    last: StoredFile | None  # the last file up to that time, also beyond a gap
+    later: Sequence[StoredFile]  # the first file after that time in each level
 
 
 class Catalog:
@@ -92,7 +91,8 @@ class Catalog:
             starts[mark.history] = mark.start
         for snapshot in self.all_snapshots:
             if snapshot.history not in starts:  # the file with the start is lost
-                starts[snapshot.history] = HistoryStart(self._time_of(snapshot))
+                header = self.store.find_header(snapshot)
+                starts[snapshot.history] = HistoryStart(header.time if header else _NEVER)
         found: list[History] = []
         for number, start in sorted(starts.items()):
             ended = mark if mark is not None and mark.history == number else starts.get(number + 1)
@@ -104,11 +104,6 @@ class Catalog:
             found.append(history)
         return found
 
-    def _time_of(self, file: StoredFile) -> int:
-        with suppress(DamagedBackup):
-            return self.store.header(file).time
-        return 1 << 62  # no moment belongs to this history
-
     def lost(self, after: int = 0) -> Iterator[History]:
         """Yield the histories in `lost` that the site has left after this time."""
         by_number = {history.number: history for history in self.histories}
@@ -117,10 +112,10 @@ class Catalog:
                 continue
             directory = f"{LOST}/{name}/"
             for file in self.store.files(0, directory=directory):
-                with suppress(DamagedBackup):
+                if header := self.store.find_header(file):
                     yield History(
                         number=file.history,
-                        since=self.store.header(file).begin,
+                        since=header.begin,
                         shared=file.first - 1,
                         parent=by_number.get(file.history),
                         directory=directory,
@@ -196,7 +191,8 @@ class Catalog:
 
 
 def is_late(header: StoredHeader, takeovers: Sequence[Takeover]) -> bool:
-    return any(header.term < each.term and header.last > each.after for each in takeovers)
+    """Return True if a former owner wrote the file, and it has transactions after the next owner's takeover."""
+    return any(header.term < takeover.term and header.last > takeover.after for takeover in takeovers)
 
 
 def _belongs_to(file: StoredFile, history: History) -> bool:

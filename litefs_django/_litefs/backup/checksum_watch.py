@@ -12,15 +12,13 @@ from pathlib import Path
 
 from litefs_django._litefs.backup.snapshot import page_checksum
 from litefs_django._litefs.databases.page_checksums import PageChecksums, read_transaction
-from litefs_django._litefs.databases.transaction_files import (
-    LtxFiles,
-)
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 
 _PAUSE_FACTOR = 100  # the pause after a failed read of the database, as a multiple of its duration
 
 
 class ChecksumWatch:
-    """`ltx` is LiteFS's directory with the transactions. One thread calls `prepare`, another one `is_broken`."""
+    """Follows the transactions in LiteFS's directory `ltx`. One thread calls `prepare`, another one `find_break`."""
 
     def __init__(self, ltx: Path) -> None:
         self._ltx = ltx
@@ -44,8 +42,8 @@ class ChecksumWatch:
                     return
         self._next_attempt = began + _PAUSE_FACTOR * (time.monotonic() - began)
 
-    def is_broken(self, txid: int) -> bool:
-        """Return True, once, if the transactions up to this one do not match its checksum."""
+    def find_break(self, txid: int) -> bool:
+        """Apply the transactions up to this one. If its checksum is wrong, return True, and stop until `prepare`."""
         pages = self._pages
         if pages is None:
             return False

@@ -17,12 +17,13 @@ _TIMEOUT = 1.0  # seconds
 
 @dataclass(slots=True, kw_only=True)
 class ClusterMemory:
-    """LiteFS chooses a random id at each start (store.go, NewStore). The other fields are explained in Mark.
+    """This process's knowledge of its cluster. LiteFS chooses a random id at each start (store.go, NewStore).
 
     - `own_ids`: the ids of this node's LiteFS since this process started; `own_id`: the last one
     - `followed`: the names of the primaries that this node has followed since then; `primary`: the present one
     - `has_peers`: True if other nodes can become the primary
     - `ended`: the tokens of owners that this process has watched until they counted as gone
+    - the other fields: this node's values for Mark
     """
 
     name: str
@@ -30,7 +31,7 @@ class ClusterMemory:
     site: tuple[str, ...] = ()
     cluster: str | None = None
     token: str = field(default_factory=partial(token_hex, 8))
-    nodes: dict[str, str] | None = None
+    nodes: dict[str, str] = field(default_factory=dict)
     own_ids: set[str] = field(default_factory=set)
     own_id: str = ""
     followed: set[str] = field(default_factory=set)
@@ -45,7 +46,7 @@ class ClusterMemory:
         if mark.nodes is None:
             # Format 2 does not record the nodes.
             return mark.node in self.followed and mark.cluster in (None, self.cluster)
-        return any(each in self.own_ids for each in mark.nodes.values())
+        return not self.own_ids.isdisjoint(mark.nodes.values())
 
     def is_other_cluster(self, mark: Mark) -> bool:
         """Return True if the owner's cluster id differs from this node's. An unknown id proves nothing."""
@@ -62,7 +63,7 @@ class ClusterMemory:
         self.own_id = own.node_id
         if not own.is_primary and own.primary:
             self.followed.add(own.primary)
-        if self.nodes is not None and own.is_primary:
+        if own.is_primary:
             others = [name for name in peers.urls if name != self.name]
             found = call_for_each(others, partial(peers.find_info, timeout=_TIMEOUT), _TIMEOUT)
             ids = {name: info.node_id for name, info in found.items() if info is not None and info.node_id}

@@ -55,7 +55,7 @@ def compare(catalog: Catalog, local: LtxFiles) -> Comparison:
     checksums = {last_file.last: last_file.after} if last_file else {}
     if history.end is not None:
         checksums[history.end.last] = history.end.checksum
-    damaged = [each.last for each in catalog.damage_after(history, 0)]
+    damaged = [file.last for file in catalog.damage_after(history, 0)]
     last_txid = max([*checksums, *damaged], default=0)
 
     local_data = _compare_checksums(local, checksums) if local.last >= last_txid else LocalData.BEHIND

@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
 from litefs_django._litefs.backup.errors import BackupError
@@ -54,5 +55,5 @@ def answer_claim(store: BackupStore, memory: Memory, primary_id: Callable[[], st
         return False
     claim = read_claim(store)
     if claim and claim.against == mark.token and claim.consent is None and claim.litefs_id == primary_id():
-        write_claim(store, claim._replace(consent=last))
+        write_claim(store, replace(claim, consent=last))
     return True

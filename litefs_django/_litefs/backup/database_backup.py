@@ -52,7 +52,7 @@ class DatabaseBackup:
         self.base = base
         self.skipped = skipped
         self.checksums = ChecksumWatch(ltx)
-        self.reader = BatchReader(ltx, last, floor, self._is_broken)
+        self.reader = BatchReader(ltx, last, floor, self._find_break)
         self.record = record
         self._uploads: deque[_Upload] = deque()
         self._has_failed = False
@@ -104,7 +104,7 @@ class DatabaseBackup:
 
     def _read(self, current: int | None) -> bool:
         """Add batches to the uploads. Return True if none is left."""
-        while len(self._uploads) < _MAX_UPLOADS and sum(each.batch.size for each in self._uploads) < _MAX_MEMORY:
+        while len(self._uploads) < _MAX_UPLOADS and sum(upload.batch.size for upload in self._uploads) < _MAX_MEMORY:
             batch = self.reader.read(current)
             if batch is None:
                 return True
@@ -112,13 +112,14 @@ class DatabaseBackup:
         return False
 
     def _upload(self) -> None:
+        """Send the waiting batches at once, and advance `last` over those that are stored without a gap."""
         self.record.prepare_upload(self._uploads[-1].batch.header.last)
-        waiting = [each for each in self._uploads if not each.is_stored]
+        waiting = [upload for upload in self._uploads if not upload.is_stored]
         if self._has_failed:
             # Later files would leave a gap if this machine were lost.
             waiting = waiting[:1]
-        running = [run_in_thread(partial(self._send, each)) for each in waiting]
-        outcomes = [each.exception() for each in running]
+        running = [run_in_thread(partial(self._send, upload)) for upload in waiting]
+        outcomes = [future.exception() for future in running]
         errors = [error for error in outcomes if error is not None]
         self._has_failed = bool(errors)
         while self._uploads and self._uploads[0].is_stored:
@@ -149,8 +150,8 @@ class DatabaseBackup:
             return False
         return reader.last_txid == last
 
-    def _is_broken(self, txid: int) -> bool:
-        is_broken = self.checksums.is_broken(txid)
+    def _find_break(self, txid: int) -> bool:
+        is_broken = self.checksums.find_break(txid)
         if is_broken:
             message = "%s: transaction %x does not match LiteFS's checksum, storing a snapshot instead"
             logger.warning(message, self.url, txid)

@@ -36,7 +36,7 @@ def longest(counts: Iterable[Delays | None]) -> Delays:
     """Combine the counts of several nodes. A node that was away has counted too little."""
     known = [Delays(), *filter(None, counts)]
     return Delays(
-        behind=max(each.behind for each in known),
-        failing=max(each.failing for each in known),
-        untested=max(each.untested for each in known),
+        behind=max(delays.behind for delays in known),
+        failing=max(delays.failing for delays in known),
+        untested=max(delays.untested for delays in known),
     )

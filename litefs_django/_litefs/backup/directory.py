@@ -36,20 +36,20 @@ class Directory:
     def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
         found: list[Entry] = []
         with suppress(MissingFile), self._errors(directory), os.scandir(self._path / directory) as scan:
-            for each in scan:
-                if not start < each.name < end:
+            for entry in scan:
+                if not start < entry.name < end:
                     continue
-                if each.is_dir():
-                    found += self.files(f"{directory}/{each.name}")
+                if entry.is_dir():
+                    found += self.files(f"{directory}/{entry.name}")
                     continue
                 with suppress(FileNotFoundError):
-                    status = each.stat()
-                    found.append(Entry(f"{directory}/{each.name}", status.st_size, str(status.st_ctime_ns)))
+                    status = entry.stat()
+                    found.append(Entry(f"{directory}/{entry.name}", status.st_size, str(status.st_ctime_ns)))
         return found
 
     def directories(self, directory: str) -> list[str]:
         with suppress(MissingFile), self._errors(directory):
-            return sorted(each.name for each in (self._path / directory).iterdir() if each.is_dir())
+            return sorted(entry.name for entry in (self._path / directory).iterdir() if entry.is_dir())
         return []
 
     def read(self, path: str, start: int = 0, end: int | None = None) -> bytes:

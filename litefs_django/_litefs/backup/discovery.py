@@ -25,7 +25,9 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
         if catalog.mark is None:  # Litestream's own files have no term
             return any(catalog.header(file).term for file in catalog.all_snapshots[-1:])
         site = catalog.mark.site
-        return site is not None and (any(each in configured for each in site) or not (site or configured))
+        if site is None:  # format 3 and older have no added databases
+            return False
+        return not set(site).isdisjoint(configured) or not (site or configured)
 
     base = BackupStore(url, mkdir=False, patience=PATIENCE)
     names = base.storage.directories("")
@@ -49,7 +51,7 @@ def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
         time = math.inf if at is None else at * SECOND
         first = catalog.header(catalog.all_snapshots[0]).time
         if first > time:
-            if any(each.end and first <= each.end.until - keep * SECOND for each in catalog.histories):
+            if any(history.end and first <= history.end.until - keep * SECOND for history in catalog.histories):
                 raise  # earlier ones may have expired
             return "its backup begins after that time"
         if error.before is None:
@@ -58,6 +60,6 @@ def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
         chosen = plan(catalog, error.before)
         if chosen.end.size or not chosen.is_newest:
             raise
-        if any(each.number > chosen.history.number and each.since <= time for each in catalog.histories):
+        if any(history.number > chosen.history.number and history.since <= time for history in catalog.histories):
             raise  # it may have existed again
     return {0: "it was deleted", 1: "it had no tables"}.get(chosen.end.size, "")

@@ -56,20 +56,24 @@ class Shared:
 
 
 class Job:
-    """Runs its steps in `storing`, and its maintenance in `maintaining`. It begins only after the job `leader`."""
+    """The backup of one database. Its steps run in `storing`, and its maintenance in `maintaining`.
+
+    The job of an added database takes over only after the job `leader` (DESIGN.md, rule 10).
+    """
 
     def __init__(self, name: str, shared: Shared, storing: Executor, maintaining: Executor, leader: Job | None) -> None:
         self._name = name
         self._shared = shared
-        self._config = config = shared.config
+        self._config = shared.config
         self._cluster = shared.cluster
         self._storing = storing
         self._maintaining = maintaining
         self._leader = leader
         self._status = BackupStatus()
-        self._logged: type | None = None
-        self._ltx = config.data_path / "dbs" / name / "ltx"
-        self._record = NodeRecord(config.data_path, name, database_url(config.url, name))
+        self._logged: type | None = None  # the class of the last error
+        self._url = database_url(shared.config.url, name)
+        self._ltx = shared.config.data_path / "dbs" / name / "ltx"
+        self._record = NodeRecord(shared.config.data_path, name, self._url)
         self._superseded: Memory | None = None  # the record at the time when the mark was another node's
         self._successor: Successor | None = None
         self._backup: DatabaseBackup | None = None  # also after this node has lost the role
@@ -137,13 +141,13 @@ class Job:
         self._set(replace(self._status, needs_decision=isinstance(error, Refused)), error)
 
     def _set(self, status: BackupStatus, error: BaseException | None) -> None:
-        """Log an error once, as long as it is of the same class."""
+        """Publish the status with this error. Log the error once, as long as it is of the same class."""
         text = ""
         if error is not None:
             text = str(error) or repr(error)
-        if error is not None and type(error) is not self._logged:
-            level = logging.WARNING if isinstance(error, Conflict | Waiting) else logging.ERROR
-            logger.log(level, "backup of %s: %s", self._name, text)
+            if type(error) is not self._logged:
+                level = logging.WARNING if isinstance(error, Conflict | Waiting) else logging.ERROR
+                logger.log(level, "backup of %s: %s", self._name, text)
         self._status = replace(status, error=text)
         self._logged = type(error)
         self._shared.status.set(self._name, self._status)
@@ -171,7 +175,7 @@ class Job:
         """Call this on a replica. It uses the storage only until another node has taken over. Raise BackupError."""
         memory = self._record.memory
         if (memory.token or memory.next_token) and memory != self._superseded:
-            store = BackupStore(database_url(self._config.url, self._name), mkdir=False)
+            store = BackupStore(self._url, mkdir=False)
             if not answer_claim(store, memory, primary_id):
                 self._superseded = memory
 
@@ -235,7 +239,7 @@ class Job:
         if self._leader is not None and (self._leader._may_be_copy or not self._record.has_written):
             self._leader._check_owner()  # DESIGN.md, rule 10
         if self._successor is None:
-            store = BackupStore(database_url(config.url, self._name), mkdir=not self._record.has_written)
+            store = BackupStore(self._url, mkdir=not self._record.has_written)
             self._successor = Successor(store, self._ltx, self._cluster, self._record)
         if self._leader is None or self._cluster.cluster is None:  # hundreds of jobs must not all ask each node
             self._shared.update_cluster()

@@ -32,6 +32,7 @@ _HOUR = 3600.0
 _DAY = 86400.0
 _UPLOAD_ATTEMPTS = 3  # with one copy of the database
 _FIRST_PAUSE = 2.0  # seconds until a failed task runs again
+_SECOND_PROOF = 40.0  # seconds until a failed test restore runs again: after the next merge
 
 
 @dataclass(slots=True)
@@ -47,7 +48,7 @@ class _Task:
 
 
 class Maintenance:
-    """`keep` is BACKUP_KEEP in seconds; with infinity, nothing is deleted."""
+    """The periodic tasks of one owner. `keep` is BACKUP_KEEP in seconds; with infinity, nothing is deleted."""
 
     def __init__(self, backup: DatabaseBackup, keep: float, take_snapshot: TakeSnapshot) -> None:
         self._backup = backup
@@ -142,7 +143,7 @@ class Maintenance:
 
     def _last_snapshot_time(self) -> float:
         files = self._store.files(SNAPSHOTS, self._owner.mark.history)
-        header = self._find_header(files[-1]) if files else None
+        header = self._store.find_header(files[-1]) if files else None
         return header.time / SECOND if header else 0.0
 
     def _store_snapshot(self) -> None:
@@ -166,15 +167,16 @@ class Maintenance:
     def _move_late_files(self) -> None:
         """Move files that a former owner was still sending at the takeover to `lost`."""
         mark = self._owner.mark
-        takeovers = [each for each in mark.takeovers if each.term > 1 or each.after]
+        # The first owner of an empty backup has had no predecessor.
+        takeovers = [takeover for takeover in mark.takeovers if takeover.term > 1 or takeover.after]
         if self._checked is None or not takeovers:
             return
         is_last_time = time.monotonic() > self._began + LATE_UPLOADS
-        after = min(each.after for each in takeovers)
+        after = min(takeover.after for takeover in takeovers)
         for level in (0, SNAPSHOTS):
             files = self._store.files(level, mark.history, start=after + 1)
             files = [file for file in files if file.last > after and file not in self._checked]
-            for file, header in zip(files, in_parallel(self._find_header, files), strict=True):
+            for file, header in zip(files, in_parallel(self._store.find_header, files), strict=True):
                 if header is not None and is_late(header, mark.takeovers):
                     with suppress(DamagedBackup):
                         self._move(file, header)
@@ -182,34 +184,30 @@ class Maintenance:
         if is_last_time:
             self._checked = None
 
-    def _find_header(self, file: StoredFile) -> StoredHeader | None:
-        with suppress(DamagedBackup):
-            return self._store.header(file)
-        return None
-
     def _move(self, file: StoredFile, header: StoredHeader) -> None:
         mark = self._owner.mark
         self._owner.check()
         if local_checksum(LtxFiles(self._backup.ltx), file.last) != header.after:
             logger.warning("%s: moving %s to lost: the cluster does not have its transactions", self._store.url, file)
-            self._store.copy_to_lost(file, min(each.at for each in mark.takeovers if each.term > header.term))
+            replaced_at = min(takeover.at for takeover in mark.takeovers if takeover.term > header.term)
+            self._store.copy_to_lost(file, replaced_at)
         self._store.remove(file)
+        if file.level != 0:
+            return
         # The late file may have replaced a file of this owner.
-        others = self._store.files(0, mark.history, file.first, file.last) if file.level == 0 else []
-        is_covered = any(each.first == file.first and each.path != file.path for each in others)
-        if file.level == 0 and not is_covered and file.last <= self._backup.last_txid:
+        others = self._store.files(0, mark.history, file.first, file.last)
+        is_covered = any(other.first == file.first and other.path != file.path for other in others)
+        if not is_covered and file.last <= self._backup.last_txid:
             self._backup.store_again(file.first, file.last, 0)
 
     def _check_snapshot(self) -> None:
         """Ask for a snapshot if the last one is gone: nothing that is stored now could be restored."""
         if self._backup.needs_snapshot:
             return
-        try:
-            if self._snapshot is None or self._snapshot.last != self._backup.base:
-                files = self._store.files(SNAPSHOTS, self._owner.mark.history)
-                self._snapshot = next(file for file in files if file.last == self._backup.base)
-            self._store.header(self._snapshot)
-        except (DamagedBackup, StopIteration):
+        if self._snapshot is None or self._snapshot.last != self._backup.base:
+            files = self._store.files(SNAPSHOTS, self._owner.mark.history)
+            self._snapshot = next((file for file in files if file.last == self._backup.base), None)
+        if self._snapshot is None or self._store.find_header(self._snapshot) is None:
             logger.warning("%s: the last snapshot is missing or damaged. A new one follows.", self._store.url)
             self._backup.base = 0
             self._snapshot = None
@@ -241,7 +239,7 @@ class Maintenance:
             # The first time, the gap may be an upload that is still running, or one that the next merge fills.
             if self._proof_error or catalog.unusable or isinstance(error, DamagedBackup):
                 self._backup.base = 0
-            self._next_proof = time.monotonic() + (_HOUR if self._proof_error else 40.0)
+            self._next_proof = time.monotonic() + (_HOUR if self._proof_error else _SECOND_PROOF)
             self._proof_error = f"The test restore failed: {error}"
             return
         if any(not isinstance(error, LateFile) for error in catalog.unusable.values()):

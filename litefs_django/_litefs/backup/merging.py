@@ -19,6 +19,7 @@ logger = logging.getLogger("litefs_django.backup")
 # Files that are merged at once, and the memory for reading them.
 _MERGED_AT_ONCE = 100
 _MERGE_MEMORY = 8 << 20
+_MIN_READ_SIZE = 128 << 10
 
 
 class Merger:
@@ -45,6 +46,7 @@ class Merger:
         self._merged[level] = target
 
     def _find_merged(self) -> dict[int, int]:
+        """Return the last TXID that each level has already, according to the storage."""
         catalog = Catalog(self._store)
         history = replace(catalog.histories[-1], parent=None)
         snapshots = [0, 0, *(file.last for file in catalog.files(history, SNAPSHOTS))]
@@ -81,10 +83,8 @@ class Merger:
         start = self._backup.owner.mark.start
         floor = start.since if start else 0
         if previous:
-            try:
-                floor = self._store.header(previous).time
-            except DamagedBackup:
-                floor = 0
+            header = self._store.find_header(previous)
+            floor = header.time if header else 0
         is_stored = self._backup.store_again(first, last, floor)
         logger.warning("%s %s", problem, "Stored them again." if is_stored else "A snapshot follows.")
         if not is_stored and last > self._backup.base:
@@ -106,7 +106,7 @@ class Merger:
             yield chain[start:]
 
     def _merge_or_repair(self, level: int, files: Sequence[StoredFile], repaired: str | None = None) -> None:
-        """A damaged file is stored again, or left out."""
+        """Merge the files. Store a damaged one again, unless it is the path `repaired`; otherwise leave it out."""
         try:
             self._merge(level, files)
         except DamagedBackup as error:
@@ -119,14 +119,14 @@ class Merger:
                 self._backup.base = 0  # Litestream would read this file
             elif self._repair(file.first, file.last, files[at - 1] if at else None, str(error)):
                 again = self._store.files(0, self._history, file.first, file.last)
-                replaced = list(connect(file.first - 1, [each for each in again if each.last <= file.last]))
+                replaced = list(connect(file.first - 1, [new for new in again if new.last <= file.last]))
                 self._merge_or_repair(level, [*files[:at], *replaced, *files[at + 1 :]], file.path)
                 return
             for part in filter(None, (files[:at], files[at + 1 :])):
                 self._merge_or_repair(level, part)
 
     def _merge(self, level: int, files: Sequence[StoredFile]) -> None:
-        part = max(1 << 17, _MERGE_MEMORY // len(files))
+        part = max(_MIN_READ_SIZE, _MERGE_MEMORY // len(files))
         opened = list(in_parallel(lambda file: self._store.open(file, self._store.read(file, part)), files))
         headers = [header for header, _ in opened]
         for file, header, previous in zip(files, headers, [None, *headers], strict=False):
@@ -135,6 +135,7 @@ class Merger:
                 raise DamagedBackup(f"{file} in {self._store.url} is from a former primary.", file.path)
         first = headers[0]
         last = headers[-1]
-        header = replace(last, first=first.first, before=first.before, begin=first.begin if first.term else 0)
+        begin = first.begin if first.term else 0  # format 2 records only the second
+        header = replace(last, first=first.first, before=first.before, begin=begin)
         self._backup.owner.check()
         self._backup.owner.write(level, header, partial(merge, opened), 2 * sum(file.size for file in files))

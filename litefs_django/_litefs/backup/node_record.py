@@ -35,7 +35,7 @@ class Memory:
     def last_of(self, token: str) -> int | None:
         """Return the highest TXID that this owner can have stored; None if it did not run on this disk."""
         owners = [(self.token, self.last), (self.next_token, self.next_last)]
-        return max((last for each, last in owners if each == token), default=None)
+        return max((last for owner, last in owners if owner == token), default=None)
 
 
 class Permit(NamedTuple):

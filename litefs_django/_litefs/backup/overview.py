@@ -32,14 +32,15 @@ def overview(catalog: Catalog) -> list[RestorableRange]:
     """Return the histories with a moment that can be restored, oldest first. Raise BackupError."""
     histories = sorted([*catalog.histories, *catalog.lost()], key=lambda history: history.since)
     found = (catalog.avoiding_damage(partial(_describe, catalog, history)) for history in histories)
-    return [each for each in found if each is not None]
+    return [restorable for restorable in found if restorable is not None]
 
 
 def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
+    """Follow the history's files from its first snapshot. Return None if none of its moments can be restored."""
     snapshots = _snapshots(catalog, history)
     if not snapshots:
         return None
-    top = snapshots[0]
+    top = snapshots[0]  # the last file that the chain has reached
     newest = 0
     size = top.size if _is_own(top, history) else 0
     gaps = []

@@ -58,8 +58,8 @@ class _NoSnapshot(NotInBackup):
 
 def _find_history(catalog: Catalog, time: int | None, name: str | None) -> History:
     if name is None:
-        return [each for each in catalog.histories if time is None or each.since <= max(time, 0)][-1]
-    histories = {each.name: each for each in (*catalog.histories, *catalog.lost())}
+        return [history for history in catalog.histories if time is None or history.since <= max(time, 0)][-1]
+    histories = {history.name: history for history in (*catalog.histories, *catalog.lost())}
     if name not in histories:
         raise BackupError(f"{catalog.store.url} has no history {name!r}. litefs_backups lists those that it has.")
     return histories[name]
@@ -70,6 +70,7 @@ def _plan(catalog: Catalog, history: History, time: int | None) -> Plan:
 
 
 def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
+    """Return the plan if the backup proves the moment. Otherwise raise NotInBackup with the most exact reason."""
     snapshot, following, chain = _follow(catalog, history, time)
     files = [snapshot, *chain.files]
     end = catalog.header(files[-1])
@@ -143,6 +144,7 @@ def _proved_until(
 def _with_nearest(
     error: NotInBackup, catalog: Catalog, history: History, time: int | None, *, is_named: bool
 ) -> NotInBackup:
+    """Return the error with the nearest moments that can be restored; if `is_named`, only in this history."""
     histories = [history] if is_named else catalog.histories
     before = error.before
     after = None
@@ -164,9 +166,10 @@ def _first_moment(catalog: Catalog, history: History, time: int) -> float | None
     def candidates() -> Iterator[int]:
         yield history.since
         snapshots = (catalog.header(file).time for file in catalog.files(history, SNAPSHOTS))
-        yield from islice((each for each in snapshots if each > time), 1)
+        yield from islice((taken for taken in snapshots if taken > time), 1)
         with suppress(NotInBackup):
-            yield from (catalog.header(file).time for file in _follow(catalog, history, time)[2].later)
+            _, _, chain = _follow(catalog, history, time)
+            yield from (catalog.header(file).time for file in chain.later)
 
     for candidate in catalog.avoiding_damage(lambda: sorted(candidates())):
         with suppress(NotInBackup, DamagedBackup):

@@ -49,7 +49,8 @@ def run(config: BackupConfig) -> int:
     add_niceness(_NICENESS)
     limit_free_memory()
     with suppress(ValueError, OSError):  # each database has its own connections to the storage
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     stop = threading.Event()
 
     def handle_stop(*args: object) -> None:
@@ -61,13 +62,8 @@ def run(config: BackupConfig) -> int:
     threading.excepthook = _exit_after_error
     if variable := endpoint_variable(config.url):
         logger.warning('LITEFS["BACKUP"] has no endpoint, so the backup goes to %s=%s', variable, os.environ[variable])
-    cluster = ClusterMemory(
-        name=config.name,
-        site=config.databases,
-        place=place_of(config.data_path),
-        nodes={},
-        has_peers=bool(config.others),
-    )
+    place = place_of(config.data_path)
+    cluster = ClusterMemory(name=config.name, site=config.databases, place=place, has_peers=bool(config.others))
     peers = Peers({**config.others, config.name: config.litefs_url}, config.identity, idle={})
     Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
     jobs = _Jobs(config, cluster, peers, stop)

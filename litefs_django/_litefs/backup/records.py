@@ -56,7 +56,7 @@ class Mark:
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
     - `term`: grows with each takeover
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
-    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None if it cannot ask them
+    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None in format 2
     - `place`: identifies its DATA_PATH until the machine restarts
     - `site`: the databases in its settings, which tell two sites with one URL apart; None in format 3 and older
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
@@ -81,7 +81,8 @@ class Mark:
     unfinished_at: float | None = None
 
 
-class Claim(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Claim:
     """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`.
 
     - `litefs_id`: the id of its LiteFS, if it asks the owner's node for consent
@@ -116,7 +117,7 @@ def write_mark(store: BackupStore, mark: Mark) -> None:
 
 
 def _as_tuples(end: Any, takeovers: Any) -> dict[str, Any]:
-    return {"end": end and End(*end), "takeovers": tuple(Takeover(*each) for each in takeovers)}
+    return {"end": end and End(*end), "takeovers": tuple(Takeover(*values) for values in takeovers)}
 
 
 def _as_start(since: int, shared: int, end: Any, takeovers: Any) -> HistoryStart:
@@ -148,13 +149,11 @@ def _start_path(history: int) -> str:
 
 
 def read_claim(store: BackupStore) -> Claim | None:
-    with suppress(DamagedBackup, KeyError):
-        values = store.read_json(_CLAIM)
-        return Claim(
-            values["node"], values["against"], values["at"], values.get("litefs_id", ""), values.get("consent")
-        )
-    return None
+    try:
+        return from_json(Claim, store.read_json(_CLAIM))
+    except (DamagedBackup, TypeError):
+        return None
 
 
 def write_claim(store: BackupStore, claim: Claim) -> None:
-    store.write_json(_CLAIM, claim._asdict())
+    store.write_json(_CLAIM, asdict(claim))

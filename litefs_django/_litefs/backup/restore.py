@@ -7,13 +7,14 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from functools import partial
 from itertools import islice
 from pathlib import Path
 
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotInBackup
+from litefs_django._litefs.backup.litestream_format import SECOND
 from litefs_django._litefs.backup.plan import Plan, plan
 from litefs_django._litefs.backup.records import SILENCE
 from litefs_django._litefs.backup.snapshot import page_checksum
@@ -33,6 +34,7 @@ _PART_SIZE = 8 << 20
 _TEST_PART_SIZE = 2 << 20
 _PARTS_AHEAD = 3
 _MAX_DOWNLOADS = 16  # of smaller files
+_REPORT_INTERVAL = 0.5  # seconds, while a download hangs
 
 # Receives the bytes done and their total. It can raise an exception to end the restore.
 Report = Callable[[int, int], None]
@@ -73,7 +75,7 @@ def _may_follow(catalog: Catalog, at: float | None) -> bool:
     mark = catalog.mark
     if mark is None or mark.written_at is None or time.time() > mark.written_at + SILENCE:
         return False
-    return at is None or mark.end is None or round(at * 1000) > mark.end.until
+    return at is None or mark.end is None or round(at * SECOND) > mark.end.until
 
 
 def _restore(catalog: Catalog, target: Path, at: float | None, history: str | None, report: Report) -> Plan:
@@ -96,7 +98,7 @@ def _restore(catalog: Catalog, target: Path, at: float | None, history: str | No
 def read_database(catalog: Catalog, plan: Plan, report: Report, part_size: int = _PART_SIZE) -> Iterator[Page]:
     """Yield each page of the database once, in any order. Raise BackupError, at the latest after the last page."""
     store = catalog.store
-    files = plan.files[::-1]
+    files = plan.files[::-1]  # newest first, so the first version of a page is the right one
     if not plan.end.after:
         raise BackupError(f"{files[0]} was not written by litefs-django. Restore it with `litestream restore`.")
     parts = _download(store, files, report, part_size)
@@ -137,18 +139,10 @@ def _download(store: BackupStore, files: Sequence[StoredFile], report: Report, p
             running.append(run_in_thread(partial(store.storage.read, path, start, end)))
             requested += end - start
         report(done, total)
-        while not _is_done(running[0]):
+        while not wait([running[0]], _REPORT_INTERVAL).done:
             report(done, total)
         done += len(running[0].result())
         yield running.popleft().result()
-
-
-def _is_done(future: Future[bytes]) -> bool:
-    try:
-        future.exception(timeout=0.5)
-    except TimeoutError:
-        return False
-    return True
 
 
 def prove(catalog: Catalog, report: Report = lambda done, total: None) -> int:

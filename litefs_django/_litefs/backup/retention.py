@@ -21,7 +21,10 @@ def delete_shortcuts(store: BackupStore) -> None:
 
 
 def delete_expired(store: BackupStore, keep: float) -> None:
-    """Raise BackupError. Snapshots go first, so that an interruption leaves no moment that needs a deleted file."""
+    """Delete what is older than `keep` seconds. Raise BackupError.
+
+    Snapshots go first, so that an interruption leaves no moment that needs a deleted file.
+    """
     catalog = Catalog(store)
     limit = time.time() - keep
     # Not more than two at once, so that a clock that is far ahead does not delete everything.
@@ -30,9 +33,11 @@ def delete_expired(store: BackupStore, keep: float) -> None:
         return
     oldest = old[-1]
     store.delete(file for file in catalog.all_snapshots if _position(file) < _position(oldest))
-    for history in (each.number for each in catalog.histories if each.number <= oldest.history):
+    for history in catalog.histories:
+        if history.number > oldest.history:
+            break
         for level in (0, *MERGED):
-            files = store.files(level, history, end=oldest.last if history == oldest.history else None)
+            files = store.files(level, history.number, end=oldest.last if history.number == oldest.history else None)
             store.delete(file for file in files if _position(file) <= _position(oldest))
     delete_starts(store, before=oldest.history)
     for name in store.storage.directories(LOST):

@@ -15,11 +15,13 @@ from litefs_django._litefs.backup.consent import Claimant
 from litefs_django._litefs.backup.errors import IS_MOUNTED, BackupError, Refused, Waiting
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
 from litefs_django._litefs.backup.records import SILENCE, Mark, read_mark
-from litefs_django._litefs.backup.silence import SilenceWatch
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.databases.transaction_files import Header
 
 _EMPTY_SIZE = 1  # pages of a database without tables
+_HANDOVER = 15.0  # seconds in which a former owner that is stopping may still write its mark
+_STEP = 5.0  # seconds between two records of the silence
+_LEAST_WATCH = 10.0  # seconds after a restart, in which an owner can repeat a heartbeat that has failed
 
 _FIX = (
     'If this node is a copy, set LITEFS["BACKUP"] to a new URL. To get the data in the backup back, stop all nodes, '
@@ -41,7 +43,7 @@ class Safeguards:
         self._cluster = cluster
         self._record = record
         self._claimant = Claimant(store, cluster)
-        self._watch: SilenceWatch | None = None
+        self._watch: _SilenceWatch | None = None
         self._seen_permit: Permit | None = None  # the one that the current check has read
 
     def end_watch(self) -> None:
@@ -92,7 +94,7 @@ class Safeguards:
         if permit is None:
             self._check_data(mark, found)
         # Even with the right data, this node may be a copy of a site that still runs.
-        if not self._has_owner_ended(mark, is_restored=permit is not None):
+        if not self._watch_for_end(mark, is_restored=permit is not None):
             raise Waiting(f"waiting up to {SILENCE:g} s to see if {mark.node} still writes {url}")
 
     def _find_permit(self, mark: Mark | None, newest: Header) -> Permit | None:
@@ -143,8 +145,8 @@ class Safeguards:
             self._refuse(mark, reason, needs_consent=mark.node != self._cluster.name)
         return txid
 
-    def _has_owner_ended(self, mark: Mark, *, is_restored: bool) -> bool:
-        """Return False if that is not known yet. Refuse if the owner runs."""
+    def _watch_for_end(self, mark: Mark, *, is_restored: bool) -> bool:
+        """Return True if the owner has ended, and False if that is not known yet. Refuse if the owner runs."""
         if mark.written_at is None:  # the owner has recorded its end
             return True
         if mark.place == self._cluster.place:  # only one litefs_run at a time can use a directory
@@ -157,10 +159,10 @@ class Safeguards:
         # A restore has just used the storage, and no moment of the new cluster can be restored before its snapshot.
         return is_restored and time.time() > mark.written_at + SILENCE
 
-    def _watch_owner(self, mark: Mark) -> SilenceWatch:
+    def _watch_owner(self, mark: Mark) -> _SilenceWatch:
         """Return the watch, updated with this mark. Refuse if the owner runs."""
         if self._watch is None:
-            self._watch = SilenceWatch(mark, self._record)
+            self._watch = _SilenceWatch(mark, self._record)
         self._watch.update(mark)
         if self._watch.is_running:
             self._refuse(mark, f"is written by another primary, {mark.node}")
@@ -186,3 +188,39 @@ def _describe_lack(found: Comparison) -> str:
     if found.local_data is LocalData.UNKNOWN:
         return "ends with a transaction that LiteFS has deleted here, and may be from another database"
     return "contains transactions that this node lacks, as after a start from an old disk image"
+
+
+class _SilenceWatch:
+    """Finds out if the owner has ended, by watching its mark.
+
+    An old mark proves little: the storage may have been away, and the clocks may differ. The node adds up its time
+    watching the same mark, so that frequent restarts do not stop the backup.
+    """
+
+    def __init__(self, mark: Mark, record: NodeRecord) -> None:
+        self._mark = mark
+        self._record = record
+        self._began = time.monotonic()
+        self._changed_at = self._began
+        if record.memory.watched == _identity(mark):
+            self._changed_at -= record.memory.silence
+
+    def update(self, mark: Mark) -> None:
+        now = time.monotonic()
+        if mark != self._mark:
+            self._mark = mark
+            self._changed_at = now
+        silence = (now - self._changed_at) // _STEP * _STEP
+        self._record.remember(watched=_identity(mark), silence=min(silence, SILENCE - _LEAST_WATCH))
+
+    @property
+    def is_running(self) -> bool:
+        return self._changed_at > self._began + _HANDOVER
+
+    @property
+    def has_ended(self) -> bool:
+        return time.monotonic() >= self._changed_at + SILENCE
+
+
+def _identity(mark: Mark) -> str:
+    return f"{mark.token} {mark.written_at}"

@@ -7,7 +7,7 @@ checksum shows both: it must be that of the database after a transaction.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse
@@ -21,12 +21,7 @@ from fastcrc import crc64
 
 from litefs_django._litefs.config.directories import free_space, is_full
 from litefs_django._litefs.databases.page_checksums import EMPTY, lock_page
-from litefs_django._litefs.databases.transaction_files import (
-    Header,
-    LtxFiles,
-    Page,
-    read_header,
-)
+from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, Page, read_header
 from litefs_django._litefs.errors import LiteFSApiError
 
 _TIMEOUT = 60.0  # seconds without any data
@@ -51,26 +46,23 @@ def take_snapshot(litefs_url: str, database: str, ltx: Path, directory: Path) ->
         yield replace(last, first=1, before=0), lambda: iter(())
         return
     connection = HTTPConnection(urlsplit(litefs_url).netloc, timeout=_TIMEOUT)
-    try:
-        with TemporaryFile(dir=directory) as file:
-            try:
-                connection.request("GET", f"/export?name={quote(database)}")
-                response = connection.getresponse()
-                if response.status != 200:
-                    raise NoSnapshot(f"GET /export of {database}: {response.read(500).decode(errors='replace')}")
-                # LiteFS has now chosen the transaction. It may delete the file soon.
-                candidates = _transactions(ltx, before)
-                _check_space(directory, candidates)
-                with lz4.frame.open(file, "wb") as copy:
-                    size, checksum = _copy_pages(response, candidates[0].page_size, copy)
-            except HTTPException as error:
-                raise NoSnapshot(f"GET /export of {database}: {error}") from error
-            header = next((each for each in candidates if (each.size, each.after) == (size, checksum)), None)
-            if header is None:
-                raise NoSnapshot(f"LiteFS exported a copy of {database} that is not the state after any transaction")
-            yield replace(header, first=1, before=0), partial(_pages, file, header.page_size, size)
-    finally:
-        connection.close()
+    with closing(connection), TemporaryFile(dir=directory) as file:
+        try:
+            connection.request("GET", f"/export?name={quote(database)}")
+            response = connection.getresponse()
+            if response.status != 200:
+                raise NoSnapshot(f"GET /export of {database}: {response.read(500).decode(errors='replace')}")
+            # LiteFS has now chosen the transaction. It may delete the file soon.
+            candidates = _transactions(ltx, before)
+            _check_space(directory, candidates[0])
+            with lz4.frame.open(file, "wb") as copy:
+                size, checksum = _copy_pages(response, candidates[0].page_size, copy)
+        except HTTPException as error:
+            raise NoSnapshot(f"GET /export of {database}: {error}") from error
+        header = next((header for header in candidates if (header.size, header.after) == (size, checksum)), None)
+        if header is None:
+            raise NoSnapshot(f"LiteFS exported a copy of {database} that is not the state after any transaction")
+        yield replace(header, first=1, before=0), partial(_pages, file, header.page_size, size)
 
 
 def _transactions(ltx: Path, txid: int) -> Sequence[Header]:
@@ -82,9 +74,9 @@ def _transactions(ltx: Path, txid: int) -> Sequence[Header]:
     return headers
 
 
-def _check_space(directory: Path, headers: Sequence[Header]) -> None:
+def _check_space(directory: Path, newest: Header) -> None:
     """Raise NoSnapshot if the copy could fill the disk, which would stop LiteFS."""
-    size = headers[0].size * headers[0].page_size
+    size = newest.size * newest.page_size
     free = free_space(directory)
     if free is not None and is_full(free - size):
         raise NoSnapshot(f"a snapshot needs {size / 1e6:,.0f} MB in {directory}, and {free / 1e6:,.0f} MB are free")

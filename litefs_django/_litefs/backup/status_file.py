@@ -90,7 +90,7 @@ class StatusFile:
             statuses = dict(self._statuses)
         if statuses == self._written:
             return
-        content = json.dumps({name: {"version": _VERSION, **vars(each)} for name, each in statuses.items()})
+        content = json.dumps({name: {"version": _VERSION, **vars(status)} for name, status in statuses.items()})
         # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
         with suppress(OSError), AtomicFile(self._path) as part:
             part.path.write_text(content, "utf-8")
@@ -108,7 +108,7 @@ def read_json(run_path: Path) -> dict[str, Any]:
 
 def parse(content: Mapping[str, Mapping[str, Any]]) -> dict[str, BackupStatus]:
     """Return the status of each database by file name, also if another release has written it."""
-    return {name: from_json(BackupStatus, each) for name, each in content.items()}
+    return {name: from_json(BackupStatus, values) for name, values in content.items()}
 
 
 def read(run_path: Path) -> dict[str, BackupStatus]:

@@ -16,7 +16,14 @@ from urllib.parse import quote, urlsplit, urlunsplit
 from litefs_django._litefs.backup.bucket import Bucket
 from litefs_django._litefs.backup.directory import Directory
 from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, LateFile
-from litefs_django._litefs.backup.litestream_format import FormatError, StoredHeader, decode, encode, parse_header
+from litefs_django._litefs.backup.litestream_format import (
+    SECOND,
+    FormatError,
+    StoredHeader,
+    decode,
+    encode,
+    parse_header,
+)
 from litefs_django._litefs.backup.storage import Storage
 from litefs_django._litefs.databases.transaction_files import HEADER, Page
 from litefs_django._litefs.system.threads import run_in_thread
@@ -93,12 +100,19 @@ class BackupStore:
         return sorted(found, key=lambda file: (file.history, file.last, file.first))
 
     def header(self, file: StoredFile) -> StoredHeader:
-        """Raise DamagedBackup."""
+        """Read the header of a file, with LiteFS's TXIDs. Raise DamagedBackup."""
         content = self.storage.read(file.path, 0, HEADER.size) if file.size else b""
         if content == _MOVED:
             raise LateFile(f"{file} in {self.url} was moved.", file.path)
         with self._decoding(file):
             return _as_local(file, parse_header(content))
+
+    def find_header(self, file: StoredFile) -> StoredHeader | None:
+        """Return None if the file is damaged or missing."""
+        try:
+            return self.header(file)
+        except DamagedBackup:
+            return None
 
     def read(self, file: StoredFile, part: int = _READ_SIZE) -> Iterator[bytes]:
         """Yield the content in parts of this size."""
@@ -108,7 +122,7 @@ class BackupStore:
     def open(self, file: StoredFile, content: Iterable[bytes] | None = None) -> tuple[StoredHeader, Iterator[Page]]:
         """Return the header and the pages of a file. Both raise DamagedBackup, at the latest after the last page."""
         if file.size == len(_MOVED):
-            self.header(file)
+            self.header(file)  # raises LateFile
         with self._decoding(file):
             header, pages = decode(self.read(file) if content is None else content)
             return _as_local(file, header), self._checked(file, pages)
@@ -134,7 +148,7 @@ class BackupStore:
         first = 1 if level == SNAPSHOTS else history << _TXID_BITS | header.first
         header = replace(header, first=first, last=history << _TXID_BITS | header.last)
         path = f"{self._prefix.format(level)}/{header.first:016x}-{header.last:016x}.ltx"
-        self.storage.write(path, encode(header, pages), size, header.time / 1000)
+        self.storage.write(path, encode(header, pages), size, header.time / SECOND)
 
     def delete(self, files: Iterable[StoredFile]) -> None:
         self.storage.delete([file.path for file in files])
@@ -184,7 +198,7 @@ def _as_local(file: StoredFile, header: StoredHeader) -> StoredHeader:
     begin = header.begin
     if not header.term and file.level == 0:
         # Format 2 records only the second.
-        begin = header.time // 1000 * 1000
+        begin = header.time // SECOND * SECOND
     return replace(header, first=file.first, last=file.last, begin=begin)
 
 

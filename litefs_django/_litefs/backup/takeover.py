@@ -85,7 +85,7 @@ class Successor:
         history = found.history
         now = int(time.time())
         # The takeovers identify the late uploads of former owners (DESIGN.md, rule 4).
-        recent = [each for each in history.takeovers if abs(now - each.at) < 2 * LATE_UPLOADS]
+        recent = [takeover for takeover in history.takeovers if abs(now - takeover.at) < 2 * LATE_UPLOADS]
         mark = self._new_mark(catalog, found)
         takeovers = (*recent, Takeover(mark.term, found.last_txid, now))
         mark = replace(
@@ -128,7 +128,7 @@ class Successor:
         if former.uploading_at is not None:
             logger.warning("%s: %s.", self._store.url, UNFINISHED_UPLOAD)
         # The term has to grow even if the former mark is lost.
-        terms = [former.term, *(each.term for each in found.history.takeovers)]
+        terms = [former.term, *(takeover.term for takeover in found.history.takeovers)]
         terms.append(found.last_file.term if found.last_file else 0)
         return Mark(
             node=cluster.name,
@@ -165,5 +165,5 @@ def _can_continue(local: LtxFiles, stored: Header, newest: Header) -> bool:
 def _start_of(catalog: Catalog, history: History) -> HistoryStart | None:
     if not history.number:
         return None
-    former = next((each for each in catalog.histories if each.number == history.number - 1), History(number=0))
+    former = next((other for other in catalog.histories if other.number == history.number - 1), History(number=0))
     return HistoryStart(history.since, history.shared, former.end, former.takeovers)

@@ -144,7 +144,6 @@ class Node:
         """Return a node of this cluster that becomes the primary now, with the transactions until this one."""
         directory = self.directory.with_name(name)
         node = Node(directory, self.store, self.disk.copy(directory / "ltx", until or self.disk.last), name)
-        assert self.cluster.nodes is not None
         node.cluster.own_ids |= set(self.cluster.nodes.values())
         node.cluster.nodes = {name: self.cluster.nodes[self.name]}
         node.keep = self.keep
