@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib import metadata
 from pathlib import Path
 from types import ModuleType
 
@@ -45,14 +44,3 @@ def _unsearched_directories() -> Iterator[Path]:
             # An import hook has found it, or the server needs it before any code of the site has run.
             if package.name == name and (package.parent.resolve() not in searched or name == settings_package):
                 yield package.parent.resolve()
-
-
-def own_metadata(root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the files through which an installed project finds its own version and entry points."""
-    for installed in metadata.distributions():
-        origin = json.loads(installed.read_text("direct_url.json") or "{}").get("url", "")
-        if origin.rstrip("/") == root.as_uri():
-            directory = f"{installed.name.replace('-', '_')}-{installed.version}.dist-info"
-            fields = f"Metadata-Version: 2.1\nName: {installed.name}\nVersion: {installed.version}\n"
-            yield f"{directory}/METADATA", fields
-            yield f"{directory}/entry_points.txt", installed.read_text("entry_points.txt") or ""

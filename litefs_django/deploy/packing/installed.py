@@ -1,7 +1,8 @@
-"""Finds out from the packages on this computer what the site's requirements will bring to the machines."""
+"""Reads the metadata of the packages on this computer, which show what the site will need on the machines."""
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Collection, Iterable, Iterator
 from importlib import metadata
@@ -61,3 +62,14 @@ def owners_of(modules: Iterable[str]) -> Iterator[list[metadata.Distribution]]:
 def _is_in_record(file: str, distribution: metadata.Distribution, record: str) -> bool:
     relative = Path(os.path.relpath(file, str(distribution.locate_file(""))))
     return f"\n{relative.as_posix()}," in record
+
+
+def own_metadata(root: Path) -> Iterator[tuple[str, str]]:
+    """Yield the files through which an installed project finds its own version and entry points."""
+    for installed in metadata.distributions():
+        origin = json.loads(installed.read_text("direct_url.json") or "{}").get("url", "")
+        if origin.rstrip("/") == root.as_uri():
+            directory = f"{installed.name.replace('-', '_')}-{installed.version}.dist-info"
+            fields = f"Metadata-Version: 2.1\nName: {installed.name}\nVersion: {installed.version}\n"
+            yield f"{directory}/METADATA", fields
+            yield f"{directory}/entry_points.txt", installed.read_text("entry_points.txt") or ""
