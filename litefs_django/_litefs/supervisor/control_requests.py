@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import Mapping
 from concurrent.futures import wait
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -16,9 +15,8 @@ from typing import Any
 from litefs_django._litefs import __version__, overload
 from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.directories import free_space
-from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_write_time
-from litefs_django._litefs.errors import LiteFSApiError, LiteFSError, SupervisorError
+from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
@@ -100,10 +98,8 @@ class ControlRequests:
         application = self.app.application
         # Reading a disk that fails could hang.
         has_no_disk = bool(self.health.disk.problem)
-        positions: Mapping[str, Position] = {}
         # The status is also needed while LiteFS is down.
-        with suppress(LiteFSApiError):
-            positions = config.peers.client(config.name, _ANSWER_TIMEOUT).positions()
+        positions = config.find_positions(config.name, _ANSWER_TIMEOUT) or {}
         return SupervisorStatus(
             node=config.name,
             serves=mount.is_up,

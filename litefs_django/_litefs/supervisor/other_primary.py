@@ -1,8 +1,7 @@
-"""Asks the other nodes if the cluster has a primary, for a node that follows none. The functions block."""
+"""Asks the other nodes if the cluster has a primary. The functions block."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
 
@@ -17,8 +16,8 @@ _HAS_PRIMARY = "readiness?lag=3s"
 
 def is_primary_in_sight(config: SupervisorConfig) -> bool:
     """Return True if another node's LiteFS is the primary, or its server has one."""
-    infos = call_for_each(config.others, partial(_is_primary, config), _ANSWER_TIMEOUT)
-    return any(infos.values()) or has_better_server(config)
+    answers = call_for_each(config.others, partial(is_primary, config), _ANSWER_TIMEOUT)
+    return any(answers.values()) or has_better_server(config)
 
 
 def has_better_server(config: SupervisorConfig) -> bool:
@@ -27,17 +26,17 @@ def has_better_server(config: SupervisorConfig) -> bool:
     return any(call_for_each(others, partial(_has_primary, config), _ANSWER_TIMEOUT).values())
 
 
-def _is_primary(config: SupervisorConfig, name: str) -> bool:
+def is_primary(config: SupervisorConfig, name: str) -> bool:
+    """Return True if a node's LiteFS answers that it is the primary."""
     info = config.peers.find_info(name, _ANSWER_TIMEOUT)
     return info is not None and info.is_primary
 
 
 def _has_primary(config: SupervisorConfig, name: str) -> bool:
     url = config.applications[name]
-    with (
-        suppress(OSError, HTTPException),
-        health_check(url, _HAS_PRIMARY, _ANSWER_TIMEOUT, config.https_identity) as it,
-    ):
-        # Without LiteFSMiddleware, the site itself answers.
-        return it.status == 200 and it.headers.get_content_type() == "application/json"
-    return False
+    try:
+        with health_check(url, _HAS_PRIMARY, _ANSWER_TIMEOUT, config.https_identity) as response:
+            # Without LiteFSMiddleware, the site itself answers.
+            return response.status == 200 and response.headers.get_content_type() == "application/json"
+    except (OSError, HTTPException):
+        return False

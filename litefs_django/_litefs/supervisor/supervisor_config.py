@@ -9,6 +9,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from litefs_django._litefs.config.settings import ConsulConfig
+from litefs_django._litefs.databases.positions import Positions
+from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.system.json_records import ConfigFile
@@ -98,6 +100,13 @@ class SupervisorConfig(ConfigFile):
     def others(self) -> list[str]:
         """Names of the other data nodes."""
         return [name for name in self.urls if name != self.name]
+
+    def find_positions(self, name: str, timeout: float) -> Positions | None:
+        """Return the positions of a node's databases; None if its LiteFS does not answer."""
+        try:
+            return self.peers.client(name, timeout).positions()
+        except LiteFSApiError:
+            return None
 
     def set_inheritable(self, is_inheritable: bool) -> None:
         """Set whether new processes inherit the directory locks and the lease process's socket."""

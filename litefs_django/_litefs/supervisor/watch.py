@@ -7,10 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Generic, Self, TypeVar
 
-from litefs_django._litefs.health.deploy_commands import (
-    RESTART,
-    with_command,
-)
+from litefs_django._litefs.health.deploy_commands import RESTART, with_command
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.threads import Loop, failing_loops
 
@@ -37,7 +34,7 @@ class Watch(ABC):
         """Check once. May block, and may set `self._loop.interval` to change the next pauses."""
 
     def start(self) -> Self:
-        """Raise RuntimeError if no thread can be started."""
+        """Start the thread. Raise RuntimeError if no thread can be started."""
         self._loop = Loop(self.name, self.check, self.interval)
         _running[self] = self._loop.start()
         return self
@@ -53,7 +50,7 @@ class Watch(ABC):
 
 
 class Probe(Watch, Generic[T]):
-    """Repeats a call that may block, while another thread needs its result."""
+    """Repeats a call that may block, while another thread needs its result. `on_result` is called when that changes."""
 
     def __init__(
         self, name: str, ask: Callable[[], T], on_result: Callable[[], None] = lambda: None, interval: float = 1.0
@@ -62,17 +59,21 @@ class Probe(Watch, Generic[T]):
         self.interval = interval
         self._ask = ask
         self._on_result = on_result
-        # The current `occasion` of `result()`, and a list for its last result. Each new value gets a new list, so the
-        # late result of an earlier call is discarded.
+        # The current occasion, and a list for its last result. Each new occasion gets a new list, so the late result
+        # of an earlier call is discarded.
         self._current: tuple[object, list[T]] = (None, [])
 
-    def result(self, occasion: object) -> T | None:
-        """Return the last result since `occasion` got this value, or None. A false value ends the calls."""
-        last_occasion, results = self._current
+    def set_occasion(self, occasion: object) -> None:
+        """Set the reason for the calls. A new value discards the result, and a false one ends the calls."""
+        last_occasion, _ = self._current
         if occasion != last_occasion:
-            results = []
-            self._current = (occasion, results)
+            self._current = (occasion, [])
             self.wake()
+
+    @property
+    def result(self) -> T | None:
+        """The last result for the current occasion, or None."""
+        _, results = self._current
         return results[0] if results else None
 
     def check(self) -> None:
@@ -92,7 +93,10 @@ def thread_problems() -> list[Problem]:
 
 
 def restart_dead_watches() -> None:
-    """Call this regularly, in the thread that stops the watches. A dead watch would look like a healthy node."""
+    """Replace the threads that have died. Call this regularly, in the thread that stops the watches.
+
+    A dead watch would look like a healthy node.
+    """
     for watch, loop in _running.copy().items():
         if not loop.is_alive():
             try:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator
 from concurrent.futures import Future, as_completed
 from dataclasses import dataclass
 from functools import partial
 
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
-from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.databases.positions import Positions
+from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
@@ -36,7 +35,7 @@ _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
 
 @dataclass(frozen=True)
 class CleanStop:
-    """Generators that yield the status. The work runs in threads; `wake` is called when it is done."""
+    """The steps of a stop, as generators that yield the status. `wake` is called when a step's thread is done."""
 
     config: SupervisorConfig
     switchovers: SwitchoverCoordinator
@@ -48,7 +47,7 @@ class CleanStop:
         """Make another node the primary while the application still serves."""
         if self.config.is_elected and self.config.others and self.litefs.mount_report.is_primary:
             step_down = partial(self.switchovers.step_down, timeout - _LEAVE_TIME, defect)
-            yield from self._wait_for(step_down, timeout, "handing the lease to another node")
+            yield from self._run_in_background(step_down, timeout, "handing the lease to another node")
             last_request = time.monotonic() + _LAST_REQUESTS
             while time.monotonic() < last_request:
                 yield "finishing forwarded requests"
@@ -71,19 +70,36 @@ class CleanStop:
             if missing:
                 logger.warning("timed out waiting for a commit: %s", ", ".join(missing))
 
-        yield from self._wait_for(take, timeout + HEARTBEAT, "waiting for commits in flight")
+        yield from self._run_in_background(take, timeout + HEARTBEAT, "waiting for commits in flight")
 
     def _replicate(self, timeout: float) -> Generator[str, None, None]:
         """Wait until another node has all transactions. Others are lost when a new primary is elected."""
 
         def replicate() -> None:
             positions = self.config.peers.client(self.config.name, timeout).positions()
-            if not _wait_until_replicated(positions, self.config.peers, self.config.others, timeout):
+            has_all = partial(self._wait_for_replica, positions, time.monotonic() + timeout)
+            replicas = [run_in_thread(partial(has_all, name)) for name in self.config.others]
+            try:
+                is_confirmed = any(replica.result() for replica in as_completed(replicas, timeout))
+            except TimeoutError:
+                is_confirmed = False
+            if not is_confirmed:
                 logger.warning("no other node confirmed that it has all transactions of this node")
 
-        yield from self._wait_for(replicate, timeout + HEARTBEAT, "waiting for replication")
+        yield from self._run_in_background(replicate, timeout + HEARTBEAT, "waiting for replication")
 
-    def _wait_for(self, work: Callable[[], None], timeout: float, status: str) -> Generator[str, None, None]:
+    def _wait_for_replica(self, positions: Positions, deadline: float, name: str) -> bool:
+        """Return True once a node has these positions; False at the deadline, or if it does not answer."""
+        while (left := deadline - time.monotonic()) > 0:
+            theirs = self.config.find_positions(name, min(left, _ANSWER_TIMEOUT))
+            if theirs is None:
+                return False
+            if positions.items() <= theirs.items():
+                return True
+            time.sleep(_POLL_INTERVAL)
+        return False
+
+    def _run_in_background(self, work: Callable[[], None], timeout: float, status: str) -> Generator[str, None, None]:
         """Yield the status until the work is done, for at most `timeout` seconds. Log its error."""
 
         def log_error(future: Future[None]) -> None:
@@ -96,29 +112,3 @@ class CleanStop:
         deadline = time.monotonic() + timeout
         while not future.done() and time.monotonic() < deadline:
             yield status
-
-
-def _wait_until_replicated(
-    positions: Mapping[str, Position], peers: Peers, names: Sequence[str], timeout: float
-) -> bool:
-    """Return True once one of the nodes has these positions, by database; False if none answers."""
-    deadline = time.monotonic() + timeout
-
-    def has_all(name: str) -> bool:
-        while True:
-            left = deadline - time.monotonic()
-            if left <= 0:
-                return False
-            try:
-                theirs = peers.client(name, min(left, _ANSWER_TIMEOUT)).positions()
-            except LiteFSApiError:
-                return False
-            if positions.items() <= theirs.items():
-                return True
-            time.sleep(_POLL_INTERVAL)
-
-    futures = [run_in_thread(partial(has_all, name)) for name in names]
-    try:
-        return any(future.result() for future in as_completed(futures, timeout))
-    except TimeoutError:
-        return False

@@ -14,23 +14,27 @@ from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_node, ask_
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.other_primary import is_primary
 from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 from litefs_django._litefs.supervisor.primary_change.decision import Defect, rank, why_not_promote
 from litefs_django._litefs.supervisor.primary_change.survey import Survey
 from litefs_django._litefs.supervisor.primary_change.switchover import REQUEST_TRIPS, Switchover, SwitchoverTimeouts
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
+from litefs_django._litefs.system.waiting import wait_for
 
 logger = logging.getLogger(__name__)
 
 # A Consul that hangs delays the handoff by up to the TTL of LiteFS's session (10 s). Commits stay blocked until then.
 WITH_CONSUL = SwitchoverTimeouts(leave=16.0)
+
+# Seconds.
 _ANSWER_TIMEOUT = 1.0
 _SURVEY_TIMEOUT = 2.0
 _REQUEST_TIMEOUT = 4.0
 _FOLLOW_TIMEOUT = 3.0
 _RETRY_INTERVAL = 0.25
-_KILL_TIMEOUT = 2.0  # seconds until killed commands have ended
+_KILL_TIMEOUT = 2.0  # until killed commands have ended
 
 
 class SwitchoverCoordinator:
@@ -39,6 +43,7 @@ class SwitchoverCoordinator:
     def __init__(self, survey: Survey, commit_locks: CommitLocks, commands: OnPrimaryCommands) -> None:
         self._config = survey.config
         self._survey = survey
+        self._lease = survey.litefs.lease
         self._commit_locks = commit_locks
         self._commands = commands
         self._switchover_lock = threading.Lock()
@@ -56,8 +61,9 @@ class SwitchoverCoordinator:
         names = self._config.peers.urls
         if name not in names:
             raise SupervisorError(f'{name!r} is not one of LITEFS["NODES"]: {", ".join(sorted(names))}.')
-        primary = self._find_primary()
-        if primary == name and self._confirms_primary_role(name):
+        # After a change, LiteFS on a far node is the last to name the new primary.
+        primary = wait_for(self._find_primary, _FOLLOW_TIMEOUT if self._config.is_elected else 0.0, _RETRY_INTERVAL)
+        if primary == name and is_primary(self._config, name):
             return f"{name} is already the primary."
         if not self._config.is_elected:
             raise SupervisorError(HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=primary or "the primary", name=name))
@@ -75,10 +81,6 @@ class SwitchoverCoordinator:
         if defects := self._find_obstacles(name, report, migrates=is_automatic):
             raise SupervisorError(f"{defects.describe(name)}. litefs_status has details. {this} is still the primary.")
         return self.switch_over(name, report, catch_up)
-
-    def _confirms_primary_role(self, name: str) -> bool:
-        info = self._config.peers.find_info(name, _ANSWER_TIMEOUT)
-        return info is not None and info.is_primary
 
     def _find_obstacles(self, name: str, report: Callable[[str], None], *, migrates: bool) -> Defect:
         """Return the defects that keep a node from the role. Raise SupervisorError if its LiteFS does not answer."""
@@ -118,29 +120,23 @@ class SwitchoverCoordinator:
         timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
         timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
         switchover = Switchover(
-            self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._hurry
+            self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._lease
         )
         try:
             if self._config.on_primary:
-                switchover.wait_until_ready(name)
-                self._stop_commands(switchover, report)
-            switchover.to(name)
+                switchover.wait_until_ready()
+                self._stop_commands(switchover)
+            switchover.run()
         finally:
             self._commit_locks.release()
             self._commands.resume()
             self._switchover_lock.release()
         return f"{name} is the primary now."
 
-    def _hurry(self, name: str) -> None:
-        """Make new reads on that node wait at once, so that its LiteFS gets its lock."""
-        lease = self._survey.litefs.lease
-        if lease is not None:
-            lease.name_successor(name)
-
-    def _stop_commands(self, switchover: Switchover, report: Callable[[str], None]) -> None:
+    def _stop_commands(self, switchover: Switchover) -> None:
         """Stop the --on-primary commands while they can still write. Raise SupervisorError if that fails."""
         self._commands.pause()
-        report("waiting for the --on-primary commands to end")
+        switchover.report("waiting for the --on-primary commands to end")
         switchover.wait_while(
             lambda: "they are still running" if self._commands.are_running else "",
             self._config.command_timeout + _KILL_TIMEOUT,
@@ -164,6 +160,11 @@ class SwitchoverCoordinator:
             self._switchover_lock.release()
 
     def _try_to_step_down(self, deadline: float) -> bool:
+        """Try one switchover. Return False if another attempt may succeed."""
+
+        def is_late() -> bool:
+            return time.monotonic() > deadline
+
         # Writes continue during the survey, unless the server has exited.
         limit = (deadline - time.monotonic()) / 4 if self._survey.health.app.is_serving else 0.0
         _, others = self.ask_members(max(_RETRY_INTERVAL, limit))
@@ -171,13 +172,11 @@ class SwitchoverCoordinator:
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, arrive=left)
-        switchover = Switchover(
-            self._config, self._commit_locks, timeouts, logger.info, lambda: time.monotonic() > deadline, self._hurry
-        )
+        switchover = Switchover(self._config, name, self._commit_locks, timeouts, logger.info, is_late, self._lease)
         try:
-            switchover.to(name)
+            switchover.run()
         except SupervisorError as error:
-            if switchover.is_undecided or time.monotonic() > deadline:
+            if switchover.is_undecided or is_late():
                 raise
             logger.warning(str(error))
             return False
@@ -189,8 +188,7 @@ class SwitchoverCoordinator:
         return True
 
     def lease_status(self) -> LeaseStatus | None:
-        lease_process = self._survey.litefs.lease
-        return lease_process.status() if lease_process else None
+        return self._lease.status() if self._lease else None
 
     def ask_members(
         self, limit: float = _SURVEY_TIMEOUT, started_after: float | None = None
@@ -246,18 +244,12 @@ class SwitchoverCoordinator:
         return None
 
     def _find_primary(self) -> str | None:
-        """Wait a moment for a primary: after a change, LiteFS on a far node is the last to name the new one."""
+        """Return the primary according to this node's LiteFS; None if it names no other node, and is not the primary."""
         this = self._config.name
-        deadline = time.monotonic() + _FOLLOW_TIMEOUT
-        while True:
-            try:
-                info = self._config.peers.client(this, _ANSWER_TIMEOUT).info()
-            except LiteFSApiError as error:
-                raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
-            if info.is_primary:
-                return this
-            if info.primary not in (None, this):
-                return info.primary
-            if not self._config.is_elected or time.monotonic() > deadline:
-                return None
-            time.sleep(_RETRY_INTERVAL)
+        try:
+            info = self._config.peers.client(this, _ANSWER_TIMEOUT).info()
+        except LiteFSApiError as error:
+            raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
+        if info.is_primary:
+            return this
+        return None if info.primary == this else info.primary

@@ -6,11 +6,19 @@ import logging
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
-from litefs_django._litefs.supervisor.primary_change.decision import Defect, HandOver, Restart, Situation, decide
+from litefs_django._litefs.supervisor.primary_change.decision import (
+    URGENT,
+    Defect,
+    HandOver,
+    Restart,
+    Situation,
+    decide,
+)
 from litefs_django._litefs.supervisor.primary_change.preference import HandoverPause, Preference
 from litefs_django._litefs.supervisor.primary_change.survey import Survey
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
@@ -50,14 +58,26 @@ class Cycle(Watch):
         self._cluster = Probe("cluster-probe", self._ask_cluster, self.wake, _SURVEY_INTERVAL).start()
         self._switchover: Future[None] | None = None
         self._next_switchover = 0.0
-        self._logged: set[str] = set()  # since the problem began
+        self._logged: set[str] = set()  # the lines that were logged since the problem began
 
     def keep_role(self) -> None:
         """Hand the role to no better node: an admin has chosen this one."""
         self.chosen_at = time.monotonic()
 
     def check(self) -> None:
-        facts = self._read_facts()
+        """Update the probes, take one snapshot, decide, and act.
+
+        Invariant: a handover begins only on answers that the other nodes gave for this node's current defects, after
+        the last handover had ended. `_update_survey` ensures that, and `decide` has the rules.
+        """
+        report = self._litefs.mount_report
+        now = time.monotonic()
+        own = self._survey.own_defects()
+        self._record_role(report, own, now)
+        cluster = self._update_survey(report, own, now)
+        self._update_probes()
+        facts = self._snapshot(report, cluster, now)
+
         decision = decide(facts)
         if isinstance(decision, Restart):
             self._litefs.suspend(decision.pause)
@@ -66,7 +86,7 @@ class Cycle(Watch):
             self._switchover = run_in_thread(lambda: self._hand_over(decision))
         elif decision.reason:
             self._log_once(decision.reason)
-        elif facts.own <= Defect.NOT_READY and self._has_rested(_SURVEY_INTERVAL):
+        elif not facts.own.is_serious and self._has_rested(_SURVEY_INTERVAL):
             self._logged.clear()
 
     def _has_rested(self, seconds: float = 0.0) -> bool:
@@ -75,60 +95,68 @@ class Cycle(Watch):
             return False
         return time.monotonic() > self._next_switchover + seconds
 
-    def _observe_primary(self, report: MountReport, own: Defect, now: float) -> None:
-        """Remember who has the role, and whether there is a defect, for the waits between handovers."""
+    def _record_role(self, report: MountReport, own: Defect, now: float) -> None:
+        """Remember who has the role, and whether there is a defect, for the waits between handovers.
+
+        An admin's choice ends with the role, but only a report from after the choice counts. Otherwise:
+
+        1. MountWatch reads that this node is a replica.
+        2. litefs_promote makes it the primary, and calls `keep_role`.
+        3. This method gets the report of step 1, and forgets the choice.
+        4. The node hands the role back to a preferred one.
+        """
         primary = self._config.name if report.is_primary else report.primary
         if report.has_primary and primary:
             self._preference.observe_primary(primary, now)
-            # An admin's choice ends with the role. A report from before the choice does not show that.
             chosen_at = self.chosen_at
             if not report.is_primary and chosen_at is not None and report.time > chosen_at:
                 self.chosen_at = None
-        if own > Defect.NOT_READY or primary in self._health.failing_servers:
+        if own.is_serious or primary in self._health.failing_servers:
             self._pause.observe_defect(now)
 
-    def _last_survey(self, report: MountReport, own: Defect) -> Situation:
-        """Return the last result of `_ask_cluster`, which runs only while a switchover could begin."""
+    def _update_survey(self, report: MountReport, own: Defect, now: float) -> Situation:
+        """Let `_ask_cluster` run while a switchover could begin. Return its last result, and update `waits`.
+
+        The result is discarded when a value changes on which it depends, and by each handover. Otherwise:
+
+        1. The server fails, and `_ask_cluster` begins to ask the other nodes.
+        2. The server answers again.
+        3. The result arrives, and still lists the defect.
+        4. A healthy primary hands over its role.
+        """
         config = self._config
         is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
         occasion = None
         if is_possible and self._has_rested():
-            # A change of these values discards the other nodes' answers.
             occasion = (own, self._survey.suspected, self.chosen_at, self.migrated_at)
-        return self._cluster.result(occasion) or Situation(own=own)
-
-    def _read_facts(self) -> Situation:
-        health = self._health
-        report = self._litefs.mount_report
-        now = time.monotonic()
-        own = self._survey.own_defects()
-        self._observe_primary(report, own, now)
-        cluster = self._last_survey(report, own)
+        self._cluster.set_occasion(occasion)
+        cluster = self._cluster.result or Situation(own=own)
         self.waits = self._preference.waits(cluster.better, now)
-        health.disk.check()
-        write_fault = self._find_write_fault()
-        has_successor = self._successor.result(write_fault or health.disk.problem)
+        return cluster
+
+    def _update_probes(self) -> None:
+        """Run the probes that decide on a restart of LiteFS, but only while there is a fault."""
+        health = self._health
+        health.update()
+        self._successor.set_occasion(health.write_fault or health.disk.problem)
         # The slow check for damage matters only if LiteFS would have to restart without a successor.
-        reason_to_check = write_fault if has_successor is False else ""
-        return Situation(
+        self._databases.set_occasion(health.write_fault if self._successor.result is False else None)
+
+    def _snapshot(self, report: MountReport, cluster: Situation, now: float) -> Situation:
+        """Return the result of the survey, completed with the facts about this node. Changes nothing."""
+        health = self._health
+        return replace(
+            cluster,
             is_primary=report.is_primary,
-            deadlocked_for=health.deadlocked_for(),
+            deadlocked_for=health.deadlocked_for,
             disk_fails=bool(health.disk.problem),
-            write_fault=write_fault,
+            write_fault=health.write_fault,
             stall=health.stall.fault or health.reads.fault,
-            has_successor=has_successor,
-            is_undamaged=self._databases.result(reason_to_check),
-            own=cluster.own,
+            has_successor=self._successor.result,
+            is_undamaged=self._databases.result,
             paused=self._uncertain if now < self._pause.until else Defect.NONE,
-            others=cluster.others,
             better={name: reason for name, reason in cluster.better.items() if not self.waits[name]},
         )
-
-    def _find_write_fault(self) -> str:
-        for watch in self._health.writes:
-            if fault := watch.fault:
-                return fault
-        return ""
 
     @property
     def _uncertain(self) -> Defect:
@@ -146,12 +174,15 @@ class Cycle(Watch):
         better = {}
         if lease and self.chosen_at is None:
             better = _find_better_primaries(lease, self._config.name)
-        has_defect = self._survey.own_defects() > Defect.NOT_READY or self._survey.suspected
+        has_defect = self._survey.own_defects().is_serious or self._survey.suspected
         if not has_defect and not better:
             return Situation()
         own, others = self._switchovers.ask_members(started_after=None if has_defect else self.migrated_at)
         fit = {name: reason for name, reason in better.items() if others.get(name) == Defect.NONE}
-        return Situation(own=own, others=others, better={} if has_defect and self.migrated_at else fit)
+        if has_defect and self.migrated_at:
+            # These answers do not show which nodes lack the migrations.
+            fit = {}
+        return Situation(own=own, others=others, better=fit)
 
     def _avoid_last_primary(self, groups: Sequence[Sequence[str]]) -> Sequence[Sequence[str]]:
         """Try each group first without a node that has recently lost the role: it may have the same defect."""
@@ -165,8 +196,9 @@ class Cycle(Watch):
         return ordered
 
     def _hand_over(self, decision: HandOver) -> None:
+        """Run the switchover, and log its result. Blocks."""
         groups = self._avoid_last_primary(decision.successors)
-        is_urgent = decision.defect >= Defect.DISK_FULL
+        is_urgent = bool(decision.defect & URGENT)
         try:
             if not is_urgent and is_migrating(self._config.run_path, self._config.databases):
                 return

@@ -15,7 +15,7 @@ _TAKEOVER_TIME = 2.0  # seconds without LiteFS, in which another node takes over
 
 
 class Defect(IntFlag):
-    """The reasons why a node should not be the primary. A higher value is worse."""
+    """The reasons why a node should not be the primary. They are declared from the mildest to the worst."""
 
     NONE = 0
     NOT_READY = auto()
@@ -26,6 +26,11 @@ class Defect(IntFlag):
     DAMAGED = auto()
     DOWN = auto()
     STOPPING = auto()
+
+    @property
+    def is_serious(self) -> bool:
+        """True if there is any defect besides NOT_READY."""
+        return self not in Defect.NOT_READY
 
     def describe(self, name: str) -> str:
         worst = max(self)
@@ -42,13 +47,15 @@ _DESCRIPTIONS = {
     Defect.DOWN: "did not answer, or its LiteFS is down",
     Defect.STOPPING: "is stopping",
 }
-# The defects that make a primary hand over its role.
+# The defects that make a primary hand over its role, the worst one first.
 REASONS = {
     Defect.DAMAGED: "database damaged",
     Defect.DISK_FULL: "disk full",
     Defect.SERVER_FAILS: "application not responding",
     Defect.WRONG_CLOCK: "clock differs from that of most nodes",
 }
+# These endanger the data, so a handover for them waits neither for a migration nor for a ready server.
+URGENT = Defect.DISK_FULL | Defect.DAMAGED
 _NO_SERVER = Defect.NOT_READY | Defect.SERVER_FAILS
 
 
@@ -83,6 +90,7 @@ def wrong_clocks(clocks: Mapping[str, float]) -> set[str]:
 
 def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> list[list[str]]:
     """Return the possible successors in groups, the least bad first. The default is for a primary that stops."""
+    # As numbers, sets of defects sort by their worst one.
     kinds = sorted({defects for defects in others.values() if defects in tolerated})
     return [[name for name, defects in others.items() if defects == kind] for kind in kinds]
 
@@ -136,6 +144,15 @@ class Restart:
 
 
 def decide(facts: Situation) -> Stay | HandOver | Restart:
+    """Return what this node does next.
+
+    Invariants:
+
+    - A restart comes before a handover: it needs no answer from another node, and no working disk.
+    - A handover goes only to a node with a lesser defect, or to a preferred node without any. So the role cannot
+      move in a circle, unless the defect moves with it. `paused` covers that case.
+    - No acknowledged write depends on these facts being current. `Switchover.run` checks the target again.
+    """
     # A primary that no node can replace keeps serving reads. LiteFS would not start again with a damaged database.
     if facts.disk_fails and (not facts.is_primary or facts.has_successor):
         return Restart("the disk does not work, stopping LiteFS", _TAKEOVER_TIME)
@@ -157,13 +174,13 @@ def decide(facts: Situation) -> Stay | HandOver | Restart:
 
 
 def _give_up(defect: Defect, facts: Situation, others: Mapping[str, Defect]) -> Stay | HandOver:
-    """Hand over only to a node that is less bad, so that the role cannot move in a circle."""
+    """Return a handover to the nodes that are less bad than this primary, or the reason why it keeps the role."""
     reason = REASONS[defect]
     if defect in facts.paused:
         return Stay(f"{reason}, still the primary: All nodes may have this problem. The last switchover did not help.")
     # A primary with a wrong clock still saves the writes of its own visitors.
     tolerated = Defect.NONE if defect == Defect.WRONG_CLOCK else Defect.WRONG_CLOCK
-    if defect > Defect.SERVER_FAILS and facts.own & _NO_SERVER:
+    if defect in URGENT and facts.own & _NO_SERVER:
         tolerated |= _NO_SERVER
     if successors := rank(others, tolerated):
         return HandOver(reason, successors, defect)

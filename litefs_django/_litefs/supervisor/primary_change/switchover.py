@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from litefs_django._litefs import unfinished_requests
@@ -19,6 +19,7 @@ from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
 from litefs_django._litefs.system.readers_file import LONG_READ
@@ -62,80 +63,84 @@ class SwitchoverTimeouts:
         )
 
 
+@dataclass
 class Switchover:
-    """One attempt. It blocks, so run it in a thread.
+    """One attempt to hand the role to the node `target`. It blocks, so run it in a thread.
 
-    `report` receives progress messages. `is_canceled` is checked until LiteFS hands over. `hurry` gets the target's
-    name before commits are blocked. The caller must release the commit locks; while `is_undecided`, LiteFS may still
-    hand over.
+    `report` receives progress messages. `is_canceled` is checked until LiteFS hands over. `lease` is None without Raft.
+    The caller must release the commit locks; while `is_undecided`, LiteFS may still hand over.
     """
 
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        commit_locks: CommitLocks,
-        timeouts: SwitchoverTimeouts,
-        report: Callable[[str], None],
-        is_canceled: Callable[[], bool],
-        hurry: Callable[[str], None] = lambda name: None,
-    ) -> None:
-        self.is_undecided = False
-        self._config = config
-        self._commit_locks = commit_locks
-        self._timeouts = timeouts
-        self._report = report
-        self._is_canceled = is_canceled
-        self._hurry = hurry
-        self._this = config.name
-        self._unchanged = f"{config.name} is still the primary."
+    config: SupervisorConfig
+    target: str
+    commit_locks: CommitLocks
+    timeouts: SwitchoverTimeouts
+    report: Callable[[str], None]
+    is_canceled: Callable[[], bool]
+    lease: LeaseProcess | None = None
+    is_undecided: bool = field(default=False, init=False)
 
-    def wait_until_ready(self, name: str) -> None:
-        """Return when node `name` can become the primary. Change nothing. Raise SupervisorError if it cannot."""
-        self._wait_until_connected(name)
-        self._wait_until_nearly_caught_up(name)
+    @property
+    def _unchanged(self) -> str:
+        return f"{self.config.name} is still the primary."
 
-    def to(self, name: str) -> None:
-        """Return when node `name` is the primary. Raise SupervisorError with the reason and the resulting state."""
-        self.wait_until_ready(name)
-        node_id = self._info(name).node_id
-        self._hurry(name)
+    def wait_until_ready(self) -> None:
+        """Return when the target can become the primary. Change nothing. Raise SupervisorError if it cannot."""
+        self._wait_until_connected()
+        self._wait_until_nearly_caught_up()
+
+    def run(self) -> None:
+        """Return when the target is the primary. Raise SupervisorError with the reason and the resulting state.
+
+        Invariant: LiteFS hands over only while commits are blocked, and after the target has each of them. Otherwise:
+
+        1. The target has caught up.
+        2. A request commits, and is acknowledged.
+        3. LiteFS hands over before it has sent that transaction.
+        4. The target continues without it, and this node takes over the target's data.
+        """
+        self.wait_until_ready()
+        node_id = self._info(self.target).node_id
+        if self.lease is not None:
+            # New reads on the target then wait at once, so that its LiteFS gets its lock.
+            self.lease.name_successor(self.target)
         self._block_commits()
-        self._wait_until_caught_up(name)
+        self._wait_until_caught_up()
         with self._complete_grant():
-            self._hand_off(name, node_id)
+            self._hand_off(node_id)
             self._wait_until_replica()
-        self._wait_until_primary(name)
+        self._wait_until_primary()
 
     def _block_commits(self) -> None:
         """Take the commit locks while no request has saved a part of its changes, if there is such a moment."""
-        deadline = time.monotonic() + self._timeouts.requests
+        deadline = time.monotonic() + self.timeouts.requests
         has_waited = False
         while True:
-            missing = self._commit_locks.take(self._timeouts.commit_locks)
+            missing = self.commit_locks.take(self.timeouts.commit_locks)
             if missing:
                 raise SupervisorError(f"Timed out waiting for a commit on {', '.join(missing)}. {self._unchanged}")
-            if time.monotonic() > deadline or not unfinished_requests.exist(self._config.run_path):
+            if time.monotonic() > deadline or not unfinished_requests.exist(self.config.run_path):
                 return
-            self._commit_locks.release()
+            self.commit_locks.release()
             if not has_waited:
                 has_waited = True
-                self._report("waiting for requests that have saved a part of their changes")
+                self.report("waiting for requests that have saved a part of their changes")
             time.sleep(_POLL_INTERVAL)
 
-    def _wait_until_connected(self, name: str) -> None:
-        self._report(f"waiting for {name} to catch up")
-        own = self._info(self._this)
+    def _wait_until_connected(self) -> None:
+        self.report(f"waiting for {self.target} to catch up")
+        own = self._info(self.config.name)
         if not own.is_primary:
-            raise SupervisorError(f"{self._this} is no longer the primary.")
+            raise SupervisorError(f"{self.config.name} is no longer the primary.")
 
         def problem() -> str:
-            info = self._info(name)
-            self._check_target(name, info, own.cluster_id)
-            return "" if info.primary == self._this else f"it follows {info.primary or 'no node'}"
+            info = self._info(self.target)
+            self._check_target(info, own.cluster_id)
+            return "" if info.primary == self.config.name else f"it follows {info.primary or 'no node'}"
 
-        self.wait_while(problem, self._timeouts.connect, f"{name} to follow {self._this}")
+        self.wait_while(problem, self.timeouts.connect, f"{self.target} to follow {self.config.name}")
 
-    def _check_target(self, name: str, info: NodeInfo, cluster_id: str | None) -> None:
+    def _check_target(self, info: NodeInfo, cluster_id: str | None) -> None:
         """Raise SupervisorError for problems that waiting does not solve."""
         if info.cluster_id not in (None, cluster_id):
             problem = f"belongs to another cluster ({info.cluster_id} instead of {cluster_id})"
@@ -145,30 +150,30 @@ class Switchover:
             problem = 'cannot become the primary: its LITEFS["LITEFS_YML"] has "lease": {"candidate": False}'
         else:
             return
-        raise SupervisorError(f"{name} {problem}. {self._unchanged}")
+        raise SupervisorError(f"{self.target} {problem}. {self._unchanged}")
 
-    def _wait_until_nearly_caught_up(self, name: str) -> None:
+    def _wait_until_nearly_caught_up(self) -> None:
         """Measure how long current transactions take to reach the target. Commits continue."""
-        positions = self._positions(self._this)
+        positions = self._positions(self.config.name)
         start = time.monotonic()
 
         def problem() -> str:
             nonlocal positions, start
-            if gap := _describe_gap(positions, self._positions(name)):
+            if gap := _describe_gap(positions, self._positions(self.target)):
                 return gap
             delay = time.monotonic() - start
-            positions = self._positions(self._this)
+            positions = self._positions(self.config.name)
             start = time.monotonic()
-            return "" if delay < self._timeouts.delay else f"replication is {delay:.1f} s behind"
+            return "" if delay < self.timeouts.delay else f"replication is {delay:.1f} s behind"
 
-        self.wait_while(problem, self._timeouts.catch_up, f"{name} to catch up")
+        self.wait_while(problem, self.timeouts.catch_up, f"{self.target} to catch up")
 
-    def _wait_until_caught_up(self, name: str) -> None:
-        positions = self._positions(self._this)
+    def _wait_until_caught_up(self) -> None:
+        positions = self._positions(self.config.name)
         self.wait_while(
-            lambda: _describe_gap(positions, self._positions(name)),
-            self._timeouts.rest,
-            f"{name} to receive the last transactions",
+            lambda: _describe_gap(positions, self._positions(self.target)),
+            self.timeouts.rest,
+            f"{self.target} to receive the last transactions",
         )
 
     @contextmanager
@@ -180,7 +185,7 @@ class Switchover:
         if not self._wait_for_acknowledgements():
             yield
             return
-        received = ReceivedFileWriter(self._config.run_path)
+        received = ReceivedFileWriter(self.config.run_path)
         received.set_complete(True)
         try:
             yield
@@ -191,23 +196,23 @@ class Switchover:
 
     def _wait_for_acknowledgements(self) -> bool:
         """Return True once the standbys have confirmed all commits; False after a timeout, or if none has to."""
-        if self._config.lease is None:
+        if self.config.lease is None:
             return False
-        received = ReceivedFile(self._config.run_path)
+        received = ReceivedFile(self.config.run_path)
         deadline = time.monotonic() + _ACKNOWLEDGEMENT_TIMEOUT
-        positions = self._positions(self._this)
+        positions = self._positions(self.config.name)
         while received.grant() and time.monotonic() < deadline:
             if all(received.has_received(name, position.txid) for name, position in positions.items()):
                 return True
             time.sleep(_POLL_INTERVAL)
         return False
 
-    def _hand_off(self, name: str, node_id: str) -> None:
+    def _hand_off(self, node_id: str) -> None:
         self._check_canceled()
-        self._report(f"handing the lease to {name}")
+        self.report(f"handing the lease to {self.target}")
         self.is_undecided = True
         try:
-            self._config.peers.client(self._this, self._timeouts.answer).hand_off(node_id)
+            self.config.peers.client(self.config.name, self.timeouts.answer).hand_off(node_id)
         except LiteFSApiError as error:
             # Without a status, LiteFS may have received the request.
             if error.status is not None:
@@ -215,31 +220,32 @@ class Switchover:
                 raise SupervisorError(f"LiteFS refused to hand over its lease. {error} {self._unchanged}") from error
 
     def _wait_until_replica(self) -> None:
-        deadline = time.monotonic() + self._timeouts.leave
-        while True:
-            is_primary = self._is_primary(self._this)
-            if is_primary is False:
-                break
-            if time.monotonic() > deadline:
-                state = self._unchanged if is_primary else f"LiteFS on {self._this} does not answer."
-                raise SupervisorError(
-                    f"LiteFS did not hand over its lease within {self._timeouts.leave:g} s. {state} {_SEE_STATUS}"
-                )
-            time.sleep(_POLL_INTERVAL)
+        this = self.config.name
+        info = self._wait_for_role(this, self.timeouts.leave, is_primary=False)
+        if info is None or info.is_primary:
+            state = self._unchanged if info else f"LiteFS on {this} does not answer."
+            raise SupervisorError(
+                f"LiteFS did not hand over its lease within {self.timeouts.leave:g} s. {state} {_SEE_STATUS}"
+            )
         self.is_undecided = False
 
-    def _wait_until_primary(self, name: str) -> None:
-        deadline = time.monotonic() + self._timeouts.arrive
+    def _wait_until_primary(self) -> None:
+        info = self._wait_for_role(self.target, self.timeouts.arrive, is_primary=True)
+        if info is None or not info.is_primary:
+            state = "is not the primary yet" if info else "does not answer"
+            raise SupervisorError(
+                f"{self.config.name} handed over its lease, but {self.target} {state}. If it has failed, another "
+                f"node takes over when the lease expires. {_SEE_STATUS}"
+            )
+
+    def _wait_for_role(self, name: str, timeout: float, *, is_primary: bool) -> NodeInfo | None:
+        """Wait until a node reports this role. Return its last answer; None if it has not answered."""
+        deadline = time.monotonic() + timeout
         while True:
-            is_primary = self._is_primary(name)
-            if is_primary:
-                return
-            if time.monotonic() > deadline:
-                state = "does not answer" if is_primary is None else "is not the primary yet"
-                raise SupervisorError(
-                    f"{self._this} handed over its lease, but {name} {state}. If it has failed, another "
-                    f"node takes over when the lease expires. {_SEE_STATUS}"
-                )
+            info = self.config.peers.find_info(name, self.timeouts.answer)
+            has_role = info is not None and info.is_primary == is_primary
+            if has_role or time.monotonic() > deadline:
+                return info
             time.sleep(_POLL_INTERVAL)
 
     def wait_while(self, problem: Callable[[], str], timeout: float, goal: str) -> None:
@@ -253,11 +259,11 @@ class Switchover:
                 raise SupervisorError(f"Timed out after {timeout:g} s waiting for {goal}: {text}. {self._unchanged}")
             if now >= next_report:
                 next_report = now + _REPORT_INTERVAL
-                self._report(f"waiting for {goal}: {text}")
+                self.report(f"waiting for {goal}: {text}")
             time.sleep(_POLL_INTERVAL)
 
     def _check_canceled(self) -> None:
-        if self._is_canceled():
+        if self.is_canceled():
             raise SupervisorError(f"Switchover canceled, this node is stopping. {self._unchanged}")
 
     def _info(self, name: str) -> NodeInfo:
@@ -268,16 +274,11 @@ class Switchover:
 
     def _ask(self, name: str, request: Callable[[LiteFSClient], T]) -> T:
         try:
-            return request(self._config.peers.client(name, self._timeouts.answer))
+            return request(self.config.peers.client(name, self.timeouts.answer))
         except LiteFSApiError as error:
-            if name == self._this:
+            if name == self.config.name:
                 raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
             raise SupervisorError(f"{error} {self._unchanged}") from error
-
-    def _is_primary(self, name: str) -> bool | None:
-        """Return None if the node does not answer."""
-        info = self._config.peers.find_info(name, self._timeouts.answer)
-        return None if info is None else info.is_primary
 
 
 def _describe_gap(own: Mapping[str, Position], other: Mapping[str, Position]) -> str:

@@ -12,7 +12,6 @@ from pathlib import Path
 from litefs_django._litefs.databases.page_checksums import PageChecksums, read_transaction
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import LtxFiles
-from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
@@ -94,7 +93,6 @@ class DamageWatch(Watch):
         self._config = config
         self._litefs = litefs
         self._repair = litefs.repair
-        self._client = config.peers.client(config.name, _ANSWER_TIMEOUT)
         self._checked: dict[str, tuple[float, float]] = {}  # end and processor time of each database's last check
 
     def check(self) -> None:
@@ -118,7 +116,5 @@ class DamageWatch(Watch):
             self._repair.record_check(name, run, is_damaged=verdict is Verdict.DAMAGED)
 
     def _read_position(self, name: str) -> Position | None:
-        try:
-            return self._client.positions().get(name)
-        except LiteFSApiError:
-            return None
+        positions = self._config.find_positions(self._config.name, _ANSWER_TIMEOUT)
+        return positions.get(name) if positions else None

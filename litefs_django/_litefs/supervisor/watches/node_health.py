@@ -28,7 +28,10 @@ _DEADLOCK_TIMEOUT = 5.0  # for the mount, and then again for the API
 
 
 class NodeHealth:
-    """`received` is None without Raft, and `server` without a URL. Call `disk.check` regularly."""
+    """Owns the watches of a node. `received` is None without Raft, and `server` if the node has no URL.
+
+    `write_fault` and `deadlocked_for` change only in `update`, so one decision sees one value of each.
+    """
 
     def __init__(
         self,
@@ -45,8 +48,10 @@ class NodeHealth:
         self._damage = DamageWatch(config, litefs)
         self._api = Probe("api-probe", self._api_times_out)
         self.app = app
+        self.write_fault = ""
+        self.deadlocked_for = 0.0  # seconds for which LiteFS has hung
         self.disk = FailingDiskWatch(config.data_path)
-        self.writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
+        self._writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
         self.stall = StalledReplicaWatch(config, litefs, node_file.set_stalled)
         self.reads = BlockingReadsWatch(config, litefs)
         self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
@@ -57,8 +62,15 @@ class NodeHealth:
 
     def start(self) -> None:
         probes = self._damage, self._api, self.disk.probe, self.stall, self.reads
-        for watch in (*probes, *self.writes, *self.servers.values()):
+        for watch in (*probes, *self._writes, *self.servers.values()):
             watch.start()
+
+    def update(self) -> None:
+        """Judge the disk, the writes and LiteFS by what the threads have found. Call this regularly. Never blocks."""
+        self.disk.check()
+        faults = [watch.fault for watch in self._writes]
+        self.write_fault = next(filter(None, faults), "")
+        self._update_deadlock()
 
     @property
     def standby_state(self) -> State:
@@ -71,7 +83,7 @@ class NodeHealth:
             *self.disk.problems(),
             *self._litefs.repair.problems(),
             *self.reads.problems(),
-            *(problem for watch in self.writes for problem in watch.problems()),
+            *(problem for watch in self._writes for problem in watch.problems()),
             *thread_problems(),
         ]
 
@@ -87,7 +99,7 @@ class NodeHealth:
         return self.failing_servers
 
     def check_databases(self) -> bool:
-        """Return True if no database is damaged. Takes seconds for each GB."""
+        """Check all databases now. Return True if none is damaged. Takes seconds for each GB."""
         for name in self._config.databases:
             if not self._litefs.repair.is_damaged:
                 self._damage.check_database(name)
@@ -104,8 +116,8 @@ class NodeHealth:
         answers = call_for_each(others, lambda name: peers.find_info(name, _ANSWER_TIMEOUT), _ANSWER_TIMEOUT)
         return any(answers.values())
 
-    def deadlocked_for(self) -> float:
-        """Return how many seconds LiteFS has hung, or 0. Call this regularly.
+    def _update_deadlock(self) -> None:
+        """Set `deadlocked_for`.
 
         LiteFS v0.5.14 can deadlock when its role changes while a process looks up a missing file: `Store.setLease`
         (store.go) and `RootNode.Lookup` (fuse/root_node.go) take two locks in opposite order. Both the mount and the
@@ -114,9 +126,8 @@ class NodeHealth:
         since = self._litefs.blocked_since()
         seconds = 0.0 if since is None else time.monotonic() - since
         # Ask the API only while the mount hangs, and anew for each read that hangs.
-        occasion = since if seconds > _DEADLOCK_TIMEOUT else None
-        has_api_timed_out = self._api.result(occasion)
-        return seconds if has_api_timed_out else 0.0
+        self._api.set_occasion(since if seconds > _DEADLOCK_TIMEOUT else None)
+        self.deadlocked_for = seconds if self._api.result else 0.0
 
     def _api_times_out(self) -> bool:
         try:

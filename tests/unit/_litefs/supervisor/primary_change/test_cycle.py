@@ -19,7 +19,7 @@ class Primary:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.own = 1000.0, Defect.NONE
-        self.health = Mock(writes=[], failing_servers={}, deadlocked_for=float, disk=Mock(problem=""))
+        self.health = Mock(write_fault="", failing_servers={}, deadlocked_for=0.0, disk=Mock(problem=""))
         self.health.server = Mock(failing_since=None)
         self.survey = Mock(health=self.health, own_defects=lambda: self.own, suspected=Defect.NONE)
         self.survey.config.configure_mock(name="a", databases=())
@@ -29,7 +29,8 @@ class Primary:
         monkeypatch.setattr(cycle, "time", Mock(monotonic=lambda: self.now))
         monkeypatch.setattr(cycle, "run_in_thread", lambda work: work())
         monkeypatch.setattr(Probe, "start", lambda probe: probe)
-        monkeypatch.setattr(Probe, "result", lambda probe, occasion: probe._ask() if occasion else None)
+        monkeypatch.setattr(Probe, "wake", lambda probe: None)
+        monkeypatch.setattr(Probe, "result", property(lambda probe: probe._ask() if probe._current[0] else None))
         self.cycle = cycle.Cycle(self.survey, self.switchovers)
 
     def count_handovers(self, seconds: int, step: int = 10) -> int:
@@ -73,6 +74,6 @@ def test_a_restart_does_not_wait_for_a_switchover(primary: Primary, monkeypatch:
     monkeypatch.setattr(cycle, "run_in_thread", never_ends := Mock(return_value=Future()))
     primary.own = Defect.DISK_FULL
     primary.count_handovers(30)
-    primary.health.deadlocked_for = lambda: 10.0
+    primary.health.deadlocked_for = 10.0
     primary.cycle.check()
     assert (never_ends.call_count, primary.survey.litefs.suspend.call_count) == (1, 1)

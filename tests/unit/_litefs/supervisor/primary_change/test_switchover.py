@@ -97,14 +97,14 @@ class Attempt:
         self.progress: list[str] = []
         self.is_canceled = False
         self.switchover = Switchover(
-            config, self.commit_locks, TIMEOUTS, self.progress.append, lambda: self.is_canceled
+            config, "web2", self.commit_locks, TIMEOUTS, self.progress.append, lambda: self.is_canceled
         )
         self._commit_lock = FileLock(commit_lock_path(run_path, "db"))
 
     def fail(self) -> str:
         """Run the switchover and return its error."""
         with pytest.raises(SupervisorError) as raised:
-            self.switchover.to("web2")
+            self.switchover.run()
         return str(raised.value)
 
     def may_commit(self) -> bool:
@@ -139,7 +139,7 @@ def test_switches_over_while_commits_are_blocked(tmp_path: Path, two: Two) -> No
         return 200
 
     two[0].handoff = hand_off
-    attempt.switchover.to("web2")
+    attempt.switchover.run()
     assert two[0].handoff_requests == ["/handoff?nodeID=ID-web2"]
     assert not attempt.switchover.is_undecided
     assert not attempt.may_commit(), "the caller releases the locks"
@@ -166,7 +166,7 @@ def test_litefs_hands_over_without_an_answer(tmp_path: Path, two: Two) -> None:
         two[0].is_primary, two[1].is_primary = False, True
 
     two[0].handoff = hand_off
-    Attempt(tmp_path, two).switchover.to("web2")
+    Attempt(tmp_path, two).switchover.run()
 
 
 def test_target_fails_after_the_handoff(tmp_path: Path, two: Two) -> None:

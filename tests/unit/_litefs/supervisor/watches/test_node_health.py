@@ -41,9 +41,11 @@ def is_deadlocked(path: Path, url: str, *blocked_for: float | None) -> bool:
     times = (None if seconds is None else now - seconds for seconds in blocked_for)
     health = make_health(path, url, Mock(blocked_since=times.__next__))
     health._api._loop = Mock()
-    assert not health.deadlocked_for()
+    health.update()
+    assert not health.deadlocked_for
     health._api.check()
-    return bool(health.deadlocked_for())
+    health.update()
+    return bool(health.deadlocked_for)
 
 
 @pytest.mark.parametrize(("afterwards", "expected"), [(60, True), (None, False), (0, False)])
