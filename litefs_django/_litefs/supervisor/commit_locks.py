@@ -41,8 +41,7 @@ class CommitLocks:
                 self._is_permanent = True
             for name in self._names():
                 try:
-                    is_held = self._take_one(name, deadline)
-                    if not is_held:
+                    if not self._take_one(name, deadline):
                         missing.append(name)
                 except (OSError, RuntimeError) as error:
                     errors.append(error)

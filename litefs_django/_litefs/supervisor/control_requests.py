@@ -145,6 +145,8 @@ class ControlRequests:
         )
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
+        """Run a switchover, and log its steps. If an admin has chosen the node, it keeps the role afterwards."""
+
         def log_and_report(text: str) -> None:
             logger.info(text)
             report(text)

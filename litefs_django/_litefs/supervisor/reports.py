@@ -25,11 +25,12 @@ class Reports:
             self.is_server_held = bool(request["held"])
         if "scheduled_runs" in request:
             self.scheduled_runs = request["scheduled_runs"]
-        self._problems[request["source"]] = [from_json(Problem, each) for each in request["problems"]]
+        self._problems[request["source"]] = [from_json(Problem, content) for content in request["problems"]]
         if "pid" in request:
             self._pids[request["source"]] = request["pid"]
 
     def problems(self) -> list[Problem]:
+        """Forget the reports of processes that have ended, and return the problems in the others."""
         for source, pid in self._pids.copy().items():
             if not os.path.exists(f"/proc/{pid}"):
                 self._pids.pop(source, None)

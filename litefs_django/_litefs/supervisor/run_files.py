@@ -108,6 +108,7 @@ class RunFiles:
 
 
 def _version(directory: str) -> tuple[int, int] | None:
+    """Return a value that changes when a file in this directory is removed or replaced."""
     try:
         status = os.stat(directory)
     except FileNotFoundError:
@@ -123,6 +124,7 @@ def _inode(path: Path) -> int | None:
 
 
 def _create(path: Path, like: os.stat_result, content: bytes | None) -> None:
+    """Create a file with the mode of `like`, or a directory if `content` is None."""
     if content is None:
         path.mkdir(0o700, parents=True)
         with suppress(PermissionError):

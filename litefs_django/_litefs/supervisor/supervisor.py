@@ -66,7 +66,9 @@ class Supervisor:
         self._signals = SignalQueue()
         self._output = output
         wake = self._signals.wake
-        children = ProcessManager(self._output)
+
+        # The processes. The main loop starts them.
+        children = ProcessManager(output)
         self._children = children
         self._node_file = NodeFileWriter(config.run_path, config.litefs_address)
         readers_file.reset(config.run_path)
@@ -76,15 +78,17 @@ class Supervisor:
         if config.lease is None and config.others:
             watch_lock(config, self._litefs, self._node_file)
         self._fence = self._start_fence()
-        self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
+        self._backup = RestartedProcess("backup", config.backup, children) if config.backup else None
         self._directories = SharedDirectories(config, children)
         self._app = ApplicationProcess(config, children, self._litefs)
-        ReadinessWatch(config, self._lease, self._app)
+        ReadinessWatch(config, self._lease, self._app).start_if_needed()
         host_names.resolve_in_advance(endpoint(url)[0] or "" for url in config.urls.values())
         self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
         for database in config.databases:
             write_counters.reset(write_counters.writes_path(config.run_path, database))
+
+        # The watches, and the parts that change the primary.
         reports = Reports()
         health = NodeHealth(config, self._litefs, self._app, reports, self._received, self._node_file)
         self._primary_history = PrimaryHistory(config.name, None if config.lease else lambda: health.failing_servers)
@@ -93,6 +97,8 @@ class Supervisor:
         self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
         self._run_files = self._make_run_files()
         cycle = Cycle(survey, self._switchovers)
+
+        # The control socket.
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -183,10 +189,10 @@ class Supervisor:
             return int(end.value)
 
     def _run_node(self) -> Generator[str, None, int]:
-        """Yield the status. Return the exit code."""
+        """Go through the states of the node, from its start to its stop. Yield the status. Return the exit code."""
         code: int | None = None
         try:
-            is_synced = yield from wait_until_synced(self._config, self._litefs, self._lease)
+            is_synced = yield from wait_until_synced(self._config, self._litefs)
             if is_synced and self._config.restore:
                 yield from self._app.restore()
             # Only now: a file that the site wrote before the restore would make the cluster look as if it had data.
@@ -246,7 +252,8 @@ class Supervisor:
                 child.stop(deadline - time.monotonic())
             yield f"stopping {', '.join(child.name for child in alive)}"
 
-    def _forward_after_trial(self, number: int) -> None:
+    def _handle_signal(self, number: int) -> None:
+        """Forward a signal to the server; SIGHUP only after litefs_reload has found that the release can start."""
         if number == signal.SIGHUP and self._config.reload:
             self._app.try_new_release()
         else:
@@ -269,7 +276,7 @@ class Supervisor:
             if number in STOP and not self._switchovers.is_stopping:
                 interruption = _StopRequested()
             elif number in FORWARDED:
-                self._forward_after_trial(number)
+                self._handle_signal(number)
         if self._app.take_reload_request():
             self._forward(signal.SIGHUP)
         self._node_file.beat()

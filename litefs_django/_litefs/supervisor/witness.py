@@ -41,10 +41,10 @@ class WitnessSupervisor:
         self._peers = config.peers
         self._signals = SignalQueue()
         self._output = output
-        self._children = ProcessManager(self._output)
+        self._children = ProcessManager(output)
         self._node_file = NodeFileWriter(config.run_path)
         self._lease = LeaseProcess(config.lease, self._children, self._node_file, self._signals.wake)
-        ReadinessWatch(config, self._lease)
+        ReadinessWatch(config, self._lease).start_if_needed()
         self._disk = FailingDiskWatch(config.data_path)
         self._disk.probe.start()
         self._disk.start()
@@ -70,10 +70,7 @@ class WitnessSupervisor:
         logger.info("%s is a witness", self._name)
         code = 0
         try:
-            while True:
-                received = self._signals.wait(HEARTBEAT)
-                if STOP.intersection(received):
-                    break
+            while STOP.isdisjoint(self._signals.wait(HEARTBEAT)):
                 self._beat()
                 self._run_files.restore()
                 self._lease.ensure_running()
@@ -107,7 +104,7 @@ class WitnessSupervisor:
         return status.as_json() | {"lease": self._lease.status_json()}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        status = self._lease.status()
-        if status is None or status.holder is None:
+        primary = self._lease.find_holder()
+        if primary is None:
             raise SupervisorError("There is no primary now. litefs_status shows the reason.")
-        return ask_primary(self._peers, status.holder, str(request.get("node")), report)
+        return ask_primary(self._peers, primary, str(request.get("node")), report)

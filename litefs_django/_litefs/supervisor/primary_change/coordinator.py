@@ -11,7 +11,6 @@ from functools import partial
 
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_node, ask_primary
-from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.other_primary import is_primary
@@ -43,7 +42,7 @@ class SwitchoverCoordinator:
     def __init__(self, survey: Survey, commit_locks: CommitLocks, commands: OnPrimaryCommands) -> None:
         self._config = survey.config
         self._survey = survey
-        self._lease = survey.litefs.lease
+        self._litefs = survey.litefs
         self._commit_locks = commit_locks
         self._commands = commands
         self._switchover_lock = threading.Lock()
@@ -75,7 +74,7 @@ class SwitchoverCoordinator:
             return ask_primary(self._config.peers, primary, name, report, catch_up, is_automatic=is_automatic)
         if self.is_stopping:
             raise SupervisorError(f"{this} is stopping.")
-        lease = self.lease_status()
+        lease = self._litefs.lease_status()
         if lease is not None and name not in lease.members:
             raise SupervisorError(f"{name} is not a member. Run first: manage.py litefs_members --add {name}")
         if defects := self._find_obstacles(name, report, migrates=is_automatic):
@@ -120,7 +119,7 @@ class SwitchoverCoordinator:
         timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
         timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
         switchover = Switchover(
-            self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._lease
+            self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._litefs.lease
         )
         try:
             if self._config.on_primary:
@@ -172,7 +171,9 @@ class SwitchoverCoordinator:
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, arrive=left)
-        switchover = Switchover(self._config, name, self._commit_locks, timeouts, logger.info, is_late, self._lease)
+        switchover = Switchover(
+            self._config, name, self._commit_locks, timeouts, logger.info, is_late, self._litefs.lease
+        )
         try:
             switchover.run()
         except SupervisorError as error:
@@ -187,22 +188,19 @@ class SwitchoverCoordinator:
         logger.info("%s is the primary now", name)
         return True
 
-    def lease_status(self) -> LeaseStatus | None:
-        return self._lease.status() if self._lease else None
-
     def ask_members(
         self, limit: float = _SURVEY_TIMEOUT, started_after: float | None = None
     ) -> tuple[Defect, dict[str, Defect]]:
         """Return `Survey.ask` for the connected members (without Raft: all), in `limit` s plus their distance."""
         names = self._config.others
         timeout = min(limit, _SURVEY_TIMEOUT)
-        if status := self.lease_status():
+        if status := self._litefs.lease_status():
             names = [name for name in names if name in status.members and name in status.reachable]
             timeout += REQUEST_TRIPS * status.layout.farthest(self._config.name)
         return self._survey.ask(names, timeout, started_after=started_after)
 
     def _distance(self, name: str) -> float:
-        status = self.lease_status()
+        status = self._litefs.lease_status()
         return status.layout.distance(self._config.name, name, 0.0) if status else 0.0
 
     def best_successor(self, groups: Iterable[Sequence[str]]) -> str:
@@ -210,7 +208,7 @@ class SwitchoverCoordinator:
 
         Use the first group in which a node can become the primary. Raise SupervisorError if there is none.
         """
-        status = self.lease_status()
+        status = self._litefs.lease_status()
         layout = status.layout if status else Layout()
         successors = status.successors if status else []
         timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
@@ -244,7 +242,7 @@ class SwitchoverCoordinator:
         return None
 
     def _find_primary(self) -> str | None:
-        """Return the primary according to this node's LiteFS; None if it names no other node, and is not the primary."""
+        """Return the primary according to this node's LiteFS; None while it knows of none."""
         this = self._config.name
         try:
             info = self._config.peers.client(this, _ANSWER_TIMEOUT).info()

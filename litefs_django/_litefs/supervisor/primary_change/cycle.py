@@ -170,7 +170,7 @@ class Cycle(Watch):
 
     def _ask_cluster(self) -> Situation:
         """Ask the other nodes if there may be a reason to hand over. Blocks."""
-        lease = self._switchovers.lease_status()
+        lease = self._litefs.lease_status()
         better = {}
         if lease and self.chosen_at is None:
             better = _find_better_primaries(lease, self._config.name)

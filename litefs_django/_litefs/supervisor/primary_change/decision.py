@@ -125,11 +125,15 @@ class Situation:
 
 @dataclass(frozen=True, slots=True)
 class Stay:
+    """Change nothing. A `reason` is logged."""
+
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
+    """Make one of the successors the primary. Without a `defect`, the successor is a preferred node."""
+
     reason: str
     successors: Sequence[Sequence[str]]  # as from `rank`
     defect: Defect = Defect.NONE

@@ -44,7 +44,10 @@ class PrimaryHistory:
         self._notices[primary] = time.monotonic(), defect
 
     def update(self, report: MountReport, handoff_at: float = 0.0) -> None:
-        """Call this several times per second. `handoff_at` is when LiteFS last got the lease by a switchover."""
+        """Count a change of the primary. Call this several times per second.
+
+        `handoff_at` is when LiteFS last got the lease by a switchover.
+        """
         now = time.monotonic()
         if not report.has_primary:
             self.seconds_without += now - self._updated

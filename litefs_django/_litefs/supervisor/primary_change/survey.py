@@ -23,6 +23,8 @@ def _differ(clocks: Collection[float]) -> bool:
 
 @dataclass(frozen=True)
 class Survey:
+    """Finds the defects of this node in its watches, and those of the others in their supervisors' answers."""
+
     config: SupervisorConfig
     litefs: LiteFSProcess
     health: NodeHealth

@@ -98,6 +98,8 @@ class Switchover:
         2. A request commits, and is acknowledged.
         3. LiteFS hands over before it has sent that transaction.
         4. The target continues without it, and this node takes over the target's data.
+
+        So the caller keeps the locks until this returns: LiteFS hands over some time after it was asked to.
         """
         self.wait_until_ready()
         node_id = self._info(self.target).node_id

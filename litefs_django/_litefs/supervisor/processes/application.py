@@ -53,12 +53,12 @@ class ApplicationProcess:
         """Start litefs_reload, which calls `request_reload` through the control socket if the release can start."""
         if self.is_serving:
             try:
-                self._children.start("reload", self._config.reload, parent_death_signal=signal.SIGKILL)
+                self._children.start("reload", self._config.reload)
             except OSError as error:
                 logger.error("cannot start litefs_reload, so the server is not reloaded: %s", error)
 
     def request_reload(self) -> str:
-        """Thread-safe. Raise SupervisorError."""
+        """Let the main loop reload the server. Thread-safe. Raise SupervisorError if it is not running."""
         if not self.is_serving:
             raise SupervisorError(f"The server of {self._config.name} is not running, so nothing was reloaded.")
         self._is_reload_requested = True

@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 
 from litefs_django._litefs.supervisor.processes.output import Output
+from litefs_django._litefs.supervisor.supervisor_config import Command
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +109,7 @@ class ProcessManager:
         name: str,
         argv: Sequence[str],
         *,
-        parent_death_signal: signal.Signals,
+        parent_death_signal: signal.Signals = signal.SIGKILL,
         is_logged: bool = True,
         environment: Mapping[str, str] | None = None,
         descriptors: Collection[int] = (),
@@ -118,6 +119,7 @@ class ProcessManager:
 
         `environment` is added to the supervisor's. If `is_logged` is False, the command inherits stdout and stderr.
         Otherwise, its output becomes a part of the log, and `on_line` is called with each line in another thread.
+        The process gets `parent_death_signal` if the supervisor dies.
         """
         parent = os.getpid()
 
@@ -188,31 +190,25 @@ class Backoff:
 
 
 class RestartedProcess:
-    """Keeps one process running. Never blocks. `death_signal` ends it if the supervisor dies."""
+    """Keeps one process running. Never blocks."""
 
-    def __init__(
-        self,
-        name: str,
-        command: Sequence[str],
-        children: ProcessManager,
-        death_signal: signal.Signals,
-        *descriptors: int,
-    ) -> None:
+    death_signal = signal.SIGTERM  # ends the process if the supervisor dies
+
+    def __init__(self, name: str, argv: Command, children: ProcessManager, descriptors: Collection[int] = ()) -> None:
         self._name = name
-        self._start_child = partial(
-            children.start, name, command, parent_death_signal=death_signal, descriptors=descriptors
-        )
+        self._start = partial(children.start, name, argv, descriptors=descriptors)
         self._backoff = Backoff()
         self.child: ChildProcess | None = None
 
     def ensure_running(self) -> None:
+        """Start the process if it does not run, and the delay after its last exit is over."""
         if self.child is not None and not self.child.is_running:
             child = self.child
             self.child = None
             self._handle_exit(child)
         if self.child is None and self._backoff.may_start:
             try:
-                self.child = self._start_child()
+                self.child = self._start(parent_death_signal=self.death_signal)
             except OSError as error:
                 logger.error("cannot start the %s process: %s", self._name, error)
                 self._backoff.record_exit(time.monotonic())

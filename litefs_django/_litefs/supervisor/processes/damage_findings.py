@@ -1,4 +1,4 @@
-"""The evidence that databases on this node are damaged: LiteFS's log, and the results of the regular checks."""
+"""The evidence that databases on this node are damaged: their headers, LiteFS's log, and the regular checks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import math
 import re
 import time
 from dataclasses import dataclass
+from pathlib import Path
+
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 
 logger = logging.getLogger(__name__)
 
@@ -21,6 +24,9 @@ _NO_DAMAGE = re.compile(
 )
 _SNAPSHOT_FAILED = b"snapshot checksum mismatch"
 
+_SQLITE_MAGIC = b"SQLite format 3\0"
+_SQLITE_HEADER_SIZE = 100
+
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
@@ -31,7 +37,7 @@ class Refusal:
 
 
 class DamageFindings:
-    """Any thread may use this. Each change is a single assignment, so a reader never sees a part of one.
+    """The damage that was found so far. Any thread may use this, because each change is a single assignment.
 
     A *run* is the number of a start of LiteFS. A mismatch counts only in its run: the next start may repair the file.
     """
@@ -50,7 +56,7 @@ class DamageFindings:
         return sorted(names)
 
     def begin_log(self) -> None:
-        """Call this before each start of LiteFS."""
+        """Forget the previous log. Call this before each start of LiteFS."""
         self._log = _OpeningLog()
 
     def on_line(self, line: bytes) -> None:
@@ -66,11 +72,8 @@ class DamageFindings:
             logger.error("%s is damaged: %s", name, reason)
         self.refusal = Refusal(name, time.monotonic())
 
-    def clear_refusal(self) -> None:
-        self.refusal = None
-
     def record_mismatch(self, name: str, run: int) -> bool:
-        """Return False if it was already recorded in this run."""
+        """Record that a database differs from its checksum. Return False if that was already known in this run."""
         if self._mismatches.get(name) == run:
             return False
         logger.error("%s is damaged: its files do not match LiteFS's checksum", name)
@@ -96,3 +99,17 @@ class _OpeningLog:
             self._has_panicked = True
         has_failed = _REFUSED in line or (self._has_panicked and _IN_OPEN in line)
         return self._database if has_failed and not _NO_DAMAGE.search(line) else None
+
+
+def find_invalid_header(databases: Path) -> str | None:
+    """Return the name of a database with transactions that LiteFS would delete at its start (db.go, clean)."""
+    for file in sorted(databases.glob("*/database")):
+        try:
+            with file.open("rb") as opened:
+                header = opened.read(_SQLITE_HEADER_SIZE)
+        except OSError:
+            continue  # LiteFS reports it
+        is_valid = len(header) == _SQLITE_HEADER_SIZE and header.startswith(_SQLITE_MAGIC)
+        if header and not is_valid and LtxFiles(file.with_name("ltx")).last:
+            return file.parent.name
+    return None

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
 from enum import Enum, auto
+from pathlib import Path
 
 from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.supervisor.processes.damage_findings import DamageFindings
-from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
+from litefs_django._litefs.supervisor.processes.damage_findings import DamageFindings, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.processes.repair_obstacles import CurrentObstacle, ObstacleFinder
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.atomic_file import sync, write_atomically
 from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.paths import exists
 
@@ -32,15 +34,6 @@ class _Phase(Enum):
     STARTED = auto()  # LiteFS may be running; the main loop ends this
     PREPARING = auto()  # LiteFS does not run, so databases may be moved; the repair's thread ends this
     READY = auto()  # LiteFS may start; the main loop ends this
-
-
-@dataclass(frozen=True, slots=True)
-class _State:
-    """`run` counts the starts of LiteFS. Only the phase READY has a `command`."""
-
-    phase: _Phase
-    run: int
-    command: Command | None = None
 
 
 class DatabaseRepair(Watch):
@@ -64,12 +57,13 @@ class DatabaseRepair(Watch):
         self._report = report
         self._restart = restart
         self._wake_main_loop = wake
-        self._damaged = DamagedDirectory(config.data_path)
-        self._state = _State(_Phase.STARTED, run=0)
+        self._damaged = _DamagedDirectory(config.data_path)
+        self._phase = _Phase.STARTED
+        self.run = 0  # the number of LiteFS's last start; it changes only in the phase READY
         self.findings = DamageFindings()
         # Only the repair's thread changes the rest.
         self.is_copying = False  # True if the last LiteFS was started only to copy databases
-        self._obstacles = ObstacleFinder(config, self._damaged)
+        self._obstacles = ObstacleFinder(config, self._damaged.directory)
         self._obstacle = CurrentObstacle()
         self._killed_run = 0  # its mount may still seem to be up
         self._has_restarted_for_damage = False
@@ -78,25 +72,22 @@ class DatabaseRepair(Watch):
 
     def prepare_start(self) -> bool:
         """Return True once LiteFS may start. Call this only while it does not run, and until `take_command`."""
-        if self._state.phase is _Phase.STARTED:
-            self._state = _State(_Phase.PREPARING, self.run)
+        if self._phase is _Phase.STARTED:
+            self._phase = _Phase.PREPARING
             self.wake()
-        return self._state.phase is _Phase.READY
+        return self._phase is _Phase.READY
 
     def take_command(self) -> Command:
         """Return the command with which LiteFS starts now."""
-        command = self._state.command
-        assert command is not None
+        assert self._phase is _Phase.READY
+        # A node that lacks a database must not become the primary.
+        command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
         self.findings.begin_log()
-        self._state = _State(_Phase.STARTED, self.run + 1)
+        self.run += 1
+        self._phase = _Phase.STARTED
         return command
 
     # For any thread.
-
-    @property
-    def run(self) -> int:
-        """The number of LiteFS's last start."""
-        return self._state.run
 
     @property
     def has_refused(self) -> bool:
@@ -131,10 +122,10 @@ class DatabaseRepair(Watch):
     # The repair's thread. Each step returns the obstacle that makes it wait, or None.
 
     def check(self) -> None:
-        state = self._state
-        if state.phase is _Phase.READY:
+        phase = self._phase
+        if phase is _Phase.READY:
             return
-        obstacle = self._check_stopped() if state.phase is _Phase.PREPARING else self._check_running(state.run)
+        obstacle = self._check_stopped() if phase is _Phase.PREPARING else self._check_running()
         self._obstacle.update(obstacle)
         is_busy = self.is_damaged and not self._obstacle.is_lasting
         self._loop.interval = _BUSY_INTERVAL if is_busy else _INTERVAL
@@ -145,20 +136,17 @@ class DatabaseRepair(Watch):
             invalid = find_invalid_header(self._config.data_path / "dbs")
             if invalid:
                 self.findings.record_refusal(invalid, "its header is invalid")
-            name = invalid or self._refused_database()
-            if not name:
+            refusal = self.findings.refusal
+            if refusal is None:
                 self._allow_start()
                 return None
+            name = invalid or refusal.database
             if obstacle := self._obstacles.for_replacing(name):
                 # LiteFS must not start with an invalid header, because it would delete the database.
                 if not invalid and self._is_retry_due():
                     self._allow_start()
                 return obstacle
             self._put_aside(name)
-
-    def _refused_database(self) -> str | None:
-        refusal = self.findings.refusal
-        return refusal.database if refusal else None
 
     def _is_retry_due(self) -> bool:
         refusal = self.findings.refusal
@@ -168,56 +156,87 @@ class DatabaseRepair(Watch):
         self._obstacles.record_attempt()
         self._damaged.put_aside(name)
         logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._damaged.directory)
-        self.findings.clear_refusal()
+        self.findings.refusal = None
         self._has_restarted_for_damage = False
         self.is_copying = True
 
     def _allow_start(self) -> None:
-        # The marker outlasts a crash. A node that lacks a database must not become the primary.
+        # The marker outlasts a crash.
         self.is_copying = exists(self._damaged.marker)
-        command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
-        self._state = _State(_Phase.READY, self.run, command)
+        self._phase = _Phase.READY
         self._wake_main_loop()
 
-    def _check_running(self, run: int) -> str | None:
+    def _check_running(self) -> str | None:
         """Continue a repair while LiteFS runs."""
         report = self._report()
-        if not report.is_up or run == self._killed_run:
+        if not report.is_up or self.run == self._killed_run:
             return self._obstacle.text if self.is_damaged else None
         # LiteFS mounts only after it has checked each database.
         if self._has_restarted_for_damage:
             logger.info("LiteFS has repaired the database when it started", extra=AS_EVENT)
-        self.findings.clear_refusal()
+        self.findings.refusal = None
         self._has_restarted_for_damage = False
         if self.is_copying:
-            return self._finish_copy(report, run)
+            return self._finish_copy(report)
         if names := self.findings.damaged(self.run):
-            return self._restart_replica(names[0], report, run)
+            return self._restart_replica(names[0], report)
         return None
 
-    def _restart_replica(self, name: str, report: MountReport, run: int) -> str | None:
+    def _restart_replica(self, name: str, report: MountReport) -> str | None:
         """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
         if report.is_primary:
             return self._obstacles.for_primary()
         if obstacle := self._obstacles.for_replacing(name):
             return obstacle
-        # Looking for obstacles can take seconds. LiteFS may have restarted by now, or become the primary.
-        if run == self.run and not self._report().is_primary:
+        # Looking for obstacles can take seconds. LiteFS may have become the primary by now.
+        if not self._report().is_primary:
             logger.warning("restarting LiteFS to replace the damaged %s", name)
             self._obstacles.record_attempt()
             self._has_restarted_for_damage = True
-            self._kill(run)
+            self._kill()
         return None
 
-    def _finish_copy(self, report: MountReport, run: int) -> str | None:
+    def _finish_copy(self, report: MountReport) -> str | None:
         """Restart LiteFS as a node that can become the primary, once it has received all databases."""
         if not report.is_synced:
             return self._obstacles.for_copying()
         self._damaged.finish()
         logger.info("copied the databases from the primary; you can delete %s", self._damaged.directory, extra=AS_EVENT)
-        self._kill(run)
+        self._kill()
         return None
 
-    def _kill(self, run: int) -> None:
-        self._killed_run = run
+    def _kill(self) -> None:
+        self._killed_run = self.run
         self._restart()
+
+
+class _DamagedDirectory:
+    """The last damaged copy of each database. All methods block, and raise OSError.
+
+    The file `marker` exists from before a copy is put aside until the node has all databases again.
+    """
+
+    def __init__(self, data_path: Path) -> None:
+        self._databases = data_path / "dbs"
+        self.directory = data_path / "damaged"
+        self.marker = self.directory / ".copying"
+
+    def put_aside(self, name: str) -> None:
+        """Move a database here, in place of an earlier copy. LiteFS must not be running."""
+        if not exists(self._databases / name):
+            return
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        sync(self.directory.parent)
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.directory / name)
+        write_atomically(self.marker, "")
+        (self._databases / name).rename(self.directory / name)
+        sync(self.directory)
+        sync(self._databases)
+
+    def finish(self) -> None:
+        """Record that the node has all databases again."""
+        sync(self._databases)
+        self.marker.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            sync(self.directory)

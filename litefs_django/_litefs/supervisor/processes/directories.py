@@ -17,7 +17,7 @@ from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.control import ProgressCallback
-from litefs_django._litefs.supervisor.processes.children import GRACE, ProcessManager, RestartedProcess
+from litefs_django._litefs.supervisor.processes.children import GRACE, ChildProcess, ProcessManager, RestartedProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
 
@@ -31,7 +31,10 @@ _MOUNT_TIMEOUT = 60.0  # without progress
 
 
 class SharedDirectories:
-    """One process serves the directories of the settings. Those that a deploy adds get another, until a restart."""
+    """Runs the processes that serve the shared directories. Except for `share` and `problems`, main thread only.
+
+    One process serves the directories of the settings. Those that a deploy adds get another, until a restart.
+    """
 
     def __init__(self, config: SupervisorConfig, children: ProcessManager) -> None:
         self._config = config
@@ -65,7 +68,7 @@ class SharedDirectories:
         return working.issuperset(paths)
 
     def ensure_running(self) -> None:
-        """Call this in the main thread. Raise SupervisorError."""
+        """Start a process for new directories, and restart those that have exited. Raise SupervisorError."""
         started = {path for process in self._processes for path in process.paths}
         new = {path: name for path, name in self._wanted.items() if path not in started}
         if new:
@@ -104,12 +107,12 @@ class _DirectoryProcess(Watch):
     def __init__(self, config: SupervisorConfig, children: ProcessManager, paths: Mapping[Path, str]) -> None:
         self.paths = paths
         self.fault = "The shared directories are not mounted yet."
-        self._has_worked: object = None  # the last child process that has responded
+        self._last_responder: ChildProcess | None = None
         # Each mount hides a local directory. The process copies the files in there through its descriptor.
         self._descriptors = {path: _open_and_seal(path) for path in paths}
         mounts = json.dumps([[name, str(path), self._descriptors[path]] for path, name in paths.items()])
         command = (sys.executable, "-P", "-m", "litefs_django.directories", str(config.run_path), mounts)
-        self._process = RestartedProcess("directories", command, children, signal.SIGTERM, *self._descriptors.values())
+        self._process = RestartedProcess("directories", command, children, list(self._descriptors.values()))
 
     def ensure_running(self) -> None:
         child = self._process.child
@@ -122,10 +125,11 @@ class _DirectoryProcess(Watch):
         self.fault = shared_mounts.find_fault(self.paths, _ANSWER_TIMEOUT)
         self._loop.interval = _INTERVAL_AFTER_FAULT if self.fault else _INTERVAL
         if not self.fault:
-            self._has_worked = child
-        elif child is not None and child is self._has_worked and child.is_running:
+            self._last_responder = child
+        # A new process may need long for its first copy, so only one that has responded before is killed.
+        elif child is not None and child is self._last_responder and child.is_running:
             logger.error("%s Restarting its process.", self.fault)
-            self._has_worked = None
+            self._last_responder = None
             child.send_signal(signal.SIGKILL)
 
     def end(self) -> Iterator[str]:
@@ -138,6 +142,7 @@ class _DirectoryProcess(Watch):
 
 
 def _open_and_seal(path: Path) -> int:
+    """Return a descriptor of the local directory, and keep others from writing there. Raise SupervisorError."""
     try:
         shared_mounts.release(path)
         path.mkdir(parents=True, exist_ok=True)

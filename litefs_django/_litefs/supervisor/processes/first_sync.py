@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 import time
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,7 +15,6 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.raft_file import INCOMPLETE, RAFT_DIRECTORY
 from litefs_django._litefs.supervisor.other_primary import is_primary_in_sight
-from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
@@ -27,14 +27,13 @@ _NO_PRIMARY = "a primary"
 _PATIENCE = 10.0
 
 
-def wait_until_synced(
-    config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None
-) -> Generator[str, None, bool]:
+def wait_until_synced(config: SupervisorConfig, litefs: LiteFSProcess) -> Generator[str, None, bool]:
     """Yield the status until LiteFS is mounted and in sync. Return False to serve reads without a primary."""
     start = time.monotonic()
     shown = ""
     copied = ""
-    progress = _SyncProgress(config, litefs, lease)
+    progress = _SyncProgress(config, litefs).start()
+    progress.wake()
     try:
         while True:
             report = litefs.mount_report
@@ -66,30 +65,27 @@ class _SyncProgress(Watch):
     name = "sync-progress"
     interval = _INTERVAL
 
-    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None) -> None:
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess) -> None:
         self.missing = _NO_PRIMARY
         self.copied = ""
         self.alone_since = math.inf
         self._config = config
         self._litefs = litefs
-        self._lease = lease
         self._initial_size: int | None = None
-        self.start()
-        self._loop.wake()
 
     def check(self) -> None:
         databases = self._config.data_path / "dbs"
-        size = total_size(databases, "*/database")
+        size = sum(file.st_size for file in stat_files(databases, "*/database"))
         if self._initial_size is None:
             self._initial_size = size
         # LiteFS receives a database as a temporary LTX file, which is compressed, and then writes it.
-        received = total_size(databases, "*/ltx/*.tmp")
+        received = sum(file.st_size for file in stat_files(databases, "*/ltx/*.tmp"))
         written = size - self._initial_size
         if received >= _MEGABYTE:
             self.copied = f", {received / _MEGABYTE:,.0f} MB received"
         elif written >= _MEGABYTE:
             self.copied = f", {written / _MEGABYTE:,.0f} MB written"
-        status = self._lease.status() if self._lease is not None else None
+        status = self._litefs.lease_status()
         self.missing = self._describe_missing(status)
         # A node that the others refuse may have the data of another cluster.
         is_refused = status is not None and bool(status.refused)
@@ -147,12 +143,12 @@ def describe_primary(config: SupervisorConfig, primary: str) -> str:
     return f"{name}: it is a replica of {info.primary or 'no node'}"
 
 
-def total_size(directory: Path, pattern: str) -> int:
-    size = 0
-    for file in directory.glob(pattern):
-        with suppress(FileNotFoundError):
-            size += file.stat().st_size
-    return size
+def stat_files(directory: Path, *patterns: str) -> Iterator[os.stat_result]:
+    """Yield the status of each file that matches one of these patterns."""
+    for pattern in patterns:
+        for file in directory.glob(pattern):
+            with suppress(FileNotFoundError):  # LiteFS has renamed it
+                yield file.stat()
 
 
 def format_elapsed(seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""The node's lease process (Raft): starts and restarts it, and returns the lease when LiteFS exits. Never blocks."""
+"""The node's lease process (Raft): starts and restarts it, and returns the lease when LiteFS exits."""
 
 from __future__ import annotations
 
@@ -23,22 +23,24 @@ from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
 from litefs_django._litefs.system import unix_socket
 from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
 from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.system.waiting import wait_for
 
 logger = logging.getLogger(__name__)
 
 NAME = "lease"
 
-_GRACE = 1.0
+# Seconds.
+_GRACE = 1.0  # between SIGTERM and SIGKILL
 _ANSWER_TIMEOUT = 1.0
 _RETRY_INTERVAL = 0.1
-# Seconds for a change of the members.
-_CHANGE_TIMEOUT = 10.0
-# Seconds without a heartbeat before it is killed: longer than a loaded machine or a short SIGSTOP delays it.
-_HANG_TIMEOUT = 30.0
+_CHANGE_TIMEOUT = 10.0  # for a change of the members
+_HANG_TIMEOUT = 30.0  # without a heartbeat; longer than a loaded machine or a short SIGSTOP delays it
 
 
 class LeaseProcess(RestartedProcess):
-    """Calls `wake`, from another thread, when LiteFS may be started."""
+    """Runs the lease process, and sends it requests. Calls `wake`, from another thread, when LiteFS may start."""
+
+    death_signal = signal.SIGKILL
 
     def __init__(
         self,
@@ -47,7 +49,7 @@ class LeaseProcess(RestartedProcess):
         node_file: NodeFileWriter,
         wake: Callable[[], None],
     ) -> None:
-        super().__init__(NAME, spec.command, children, signal.SIGKILL, spec.listener)
+        super().__init__(NAME, spec.command, children, [spec.listener])
         self._spec = spec
         self._node_file = node_file
         self._wake = wake
@@ -97,6 +99,7 @@ class LeaseProcess(RestartedProcess):
             raise
 
     def _release(self) -> None:
+        """Try once to return the lease. End the thread if that has worked, or the lease has expired."""
         assert self._releasing is not None
         valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
         # The lease process ignores this request after `valid_until`, for instance if it was stopped for a while.
@@ -110,7 +113,7 @@ class LeaseProcess(RestartedProcess):
             self._releasing.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
 
     def status(self) -> LeaseStatus | None:
-        """Return None if the process does not answer."""
+        """Return the state of the lease; None if the process does not answer."""
         return LeaseStatus.read(self.status_json())
 
     def status_json(self) -> dict[str, Any]:
@@ -132,13 +135,14 @@ class LeaseProcess(RestartedProcess):
         name = str(request["node"])
         self._change(f"accept_data_loss?{urlencode({'node': name})}")
         report(f"waiting until {name} is the primary")
-        deadline = time.monotonic() + _CHANGE_TIMEOUT
-        while time.monotonic() < deadline:
-            status = self.status()
-            if status is not None and status.holder == name:
-                return f"{name} is the primary now."
-            time.sleep(_RETRY_INTERVAL)
+        if wait_for(lambda: self.find_holder() == name, _CHANGE_TIMEOUT, _RETRY_INTERVAL):
+            return f"{name} is the primary now."
         raise SupervisorError(f"{name} may become the primary now, but has not yet done so. Its log has the reason.")
+
+    def find_holder(self) -> str | None:
+        """Return the node that holds the lease; None if there is none, or the process does not answer."""
+        status = self.status()
+        return status.holder if status else None
 
     def _change(self, path: str) -> str:
         """Repeat the request to the lease process until it is done. Raise SupervisorError on failure."""

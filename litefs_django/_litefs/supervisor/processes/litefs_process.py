@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair
@@ -92,6 +93,10 @@ class LiteFSProcess:
         litefs = self._litefs
         return litefs.pid if litefs else 0
 
+    def lease_status(self) -> LeaseStatus | None:
+        """Ask the lease process, which may block. Return None without Raft, or if it does not answer."""
+        return self.lease.status() if self.lease else None
+
     def _observed(self) -> MountReport:
         """Return the state of the mount, also while it is not up for the application. Thread-safe."""
         watch = self._mount_watch
@@ -130,6 +135,7 @@ class LiteFSProcess:
             self._start()
 
     def _publish_mount_state(self, litefs: ChildProcess, watch: MountWatch) -> None:
+        """Mark the mount as up in the node file once it works. Stop LiteFS if another process has unmounted it."""
         if self._is_up and not watch.report.is_up and not is_mounted(self._config.mount_path):
             # No commit is confirmed from now on.
             self._node_file.mark_mount_down()
@@ -232,12 +238,7 @@ class LiteFSProcess:
                     environment |= {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
                     descriptors.append(directory)
                 self._litefs = self._children.start(
-                    "litefs",
-                    command,
-                    parent_death_signal=signal.SIGKILL,
-                    environment=environment,
-                    descriptors=descriptors,
-                    on_line=self._check_line,
+                    "litefs", command, environment=environment, descriptors=descriptors, on_line=self._check_line
                 )
         except OSError as error:
             if not self._was_ever_up:
@@ -251,6 +252,7 @@ class LiteFSProcess:
         self._observe(self._litefs)
 
     def _observe(self, litefs: ChildProcess) -> None:
+        """Open the descriptor for `kill`, and start to watch the mount. Can be repeated after an error."""
         if self._pidfd < 0:
             self._pidfd = system_calls.open_process(litefs.pid)
         config = self._config
@@ -291,7 +293,7 @@ class LiteFSProcess:
             self.kill()
 
     def _handle_exit(self) -> int | None:
-        """Return LiteFS's exit code, negative for a signal, if it has exited since the last call."""
+        """Clean up if LiteFS has exited since the last call. Then return its exit code, negative for a signal."""
         if self._litefs is None:
             return None
         if self._litefs.returncode is None:
@@ -340,13 +342,10 @@ class LiteFSProcess:
         if not is_mounted(self._config.mount_path):
             return True
         if time.monotonic() >= self._next_unmount:
+            command = unmount_command(self._config.mount_path)
+            environment = {"PATH": self._config.search_path}
             try:
-                self._unmounting = self._children.start(
-                    "fusermount3",
-                    unmount_command(self._config.mount_path),
-                    parent_death_signal=signal.SIGKILL,
-                    environment={"PATH": self._config.search_path},
-                )
+                self._unmounting = self._children.start("fusermount3", command, environment=environment)
             except OSError as error:
                 logger.error("cannot unmount %s: %s", self._config.mount_path, error)
                 self._next_unmount = time.monotonic() + _UNMOUNT_INTERVAL

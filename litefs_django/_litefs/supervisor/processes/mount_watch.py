@@ -109,7 +109,7 @@ class MountWatch(Watch):
 
     def check(self) -> None:
         now = time.monotonic()
-        if self._is_still_replica(now):
+        if self._confirm_replica(now):
             self._skipped_reads += 1
             return
         # The skipped reads might have blocked, too.
@@ -124,7 +124,7 @@ class MountWatch(Watch):
         if self.report != previous:
             self._on_change()
 
-    def _is_still_replica(self, now: float) -> bool:
+    def _confirm_replica(self, now: float) -> bool:
         """Return True if the node is a replica, without asking LiteFS. Linux caches a stat of the mount's root."""
         if self.report.is_primary or not self._is_settled(self.report, now) or not self._is_lease_elsewhere():
             return False
@@ -140,7 +140,7 @@ class MountWatch(Watch):
     def _read(self) -> MountReport:
         start = time.monotonic()
         last = self.report
-        if self._is_settled(last, start) and self._has_role(is_primary=last.is_primary):
+        if self._is_settled(last, start) and self._confirm_role(is_primary=last.is_primary):
             if last.is_primary:
                 self._heard_at = start
             return replace(last, time=start, heard_at=self._heard_at)
@@ -155,8 +155,8 @@ class MountWatch(Watch):
             return False
         return now < self._files_read_at + _FILES_INTERVAL
 
-    def _has_role(self, *, is_primary: bool) -> bool:
-        """Check the role with one cheap call. Return False if it is unknown."""
+    def _confirm_role(self, *, is_primary: bool) -> bool:
+        """Return True if one cheap call shows this role. Remember the mount's device for the next call."""
         try:
             status = os.stat(self._database_path)
         except OSError:

@@ -10,7 +10,6 @@ import logging
 import math
 import os
 import secrets
-import signal
 import time
 from concurrent.futures import Future
 from contextlib import suppress
@@ -108,14 +107,9 @@ class CommandRunner:
             self.child.stop(self._stop_timeout)
 
     def _start(self, lock: int) -> None:
+        environment = {RUN_ID_VARIABLE: self._run_id}
         try:
-            self.child = self._children.start(
-                self._name,
-                self._argv,
-                parent_death_signal=signal.SIGKILL,
-                environment={RUN_ID_VARIABLE: self._run_id},
-                descriptors=(lock,),
-            )
+            self.child = self._children.start(self._name, self._argv, environment=environment, descriptors=(lock,))
         except OSError as error:
             logger.error("cannot start %s: %s", self._name, error)
             self._count_failure(f"cannot start ({error.strerror})")
@@ -192,15 +186,22 @@ class OnPrimaryCommands:
             self._primary_until = 0.0
             self._remote = None
         may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
-        lock = self._lock_to_run() if may_run and self._commands else None
+        lock = self._take_lock_to_run() if may_run and self._commands else None
         for command in self._commands:
             command.update(lock)
         if self._lock is not None and not may_run and not self.children:
             os.close(self._lock)
             self._lock = None
 
-    def _lock_to_run(self) -> int | None:
-        """Return the lock if this node has it and no commands run on other nodes, otherwise None."""
+    def _take_lock_to_run(self) -> int | None:
+        """Take the lock. Return it once no commands run on other nodes, otherwise None.
+
+        Invariant: a node asks the others only while it holds its own lock. Otherwise:
+
+        1. Two nodes each consider themselves the primary.
+        2. Each asks the other one, whose lock is still free.
+        3. Both take their lock, and start the commands.
+        """
         if self._lock is None:
             self._lock = _take_lock(self._config.run_path)
             if self._lock is None and not self._is_waiting_for_lock:

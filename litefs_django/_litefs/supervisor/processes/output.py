@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 
 from litefs_django._litefs.supervisor.processes.routine_lines import RoutineLines
@@ -38,9 +38,11 @@ _PRIORITIES = {"DEBUG": 7, "INFO": 6, "WARNING": 4, "ERROR": 3, "CRITICAL": 2}
 
 @dataclass(slots=True)
 class _Source:
+    """A process that writes to a pipe."""
+
     name: str
     on_line: Callable[[bytes], None] | None
-    rest: bytes = field(default=b"")
+    rest: bytes = b""  # the beginning of the next line
 
 
 class Output:
@@ -102,10 +104,10 @@ class Output:
         """Return the line in the format of the log, b"" if it is left out. Add it to `events`."""
         now = time.time()
         level, text = _split_level(line.decode(errors="backslashreplace"))
-        if name == "litefs" and level == "INFO" and self._litefs_lines.is_routine(text, time.monotonic()):
-            if not self._shows_routine:
+        if name == "litefs" and level == "INFO":
+            level = self._litefs_lines.classify(text, time.monotonic())
+            if level == "DEBUG" and not self._shows_routine:
                 return b""
-            level = "DEBUG"
         if name in _EVENT_SOURCES and text.startswith(EVENT_MARK):
             text = text.removeprefix(EVENT_MARK)
             self.events.append((now, text[:_MAX_EVENT]))

@@ -7,10 +7,10 @@ import math
 import time
 from collections import deque
 from functools import partial
+from pathlib import Path
 
-from litefs_django._litefs.config.directories import read_cluster_id
+from litefs_django._litefs.config.directories import free_space, read_cluster_id
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
-from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -31,9 +31,9 @@ _FIXED_PRIMARY = (
 
 
 class ObstacleFinder:
-    """Only the repair's thread uses this. Its methods may block."""
+    """Finds the obstacle of each step. `damaged` is the directory of the old copies. The methods may block."""
 
-    def __init__(self, config: SupervisorConfig, damaged: DamagedDirectory) -> None:
+    def __init__(self, config: SupervisorConfig, damaged: Path) -> None:
         self._config = config
         self._damaged = damaged
         self._attempts: deque[float] = deque(maxlen=_MAX_ATTEMPTS)
@@ -65,7 +65,7 @@ class ObstacleFinder:
         """Return the obstacle if this database has to stay. A damaged copy is better than none."""
         if obstacle := self.for_copying():
             return obstacle
-        if missing := self._damaged.missing_space(name):
+        if missing := self._missing_space(name):
             megabytes = math.ceil(missing / 1e6)
             return f"There is no space for a new copy. Free {megabytes:,} MB in {self._config.data_path}."
         # A faulty machine would damage each new copy, too.
@@ -75,6 +75,13 @@ class ObstacleFinder:
                 "Check the disk and the memory, and which programs write to DATA_PATH. Then restart litefs_run."
             )
         return None
+
+    def _missing_space(self, name: str) -> int:
+        """Return the bytes that are missing for a new copy. LiteFS writes it twice: as a transaction, and as a file."""
+        databases = self._config.data_path / "dbs"
+        free = free_space(databases)
+        needed = 2 * _size(databases / name / "database") - _size(self._damaged / name / "database")
+        return 0 if free is None else max(0, needed - free)
 
     def _find_in_settings(self) -> str | None:
         """Return the obstacle if no other node can ever be the primary."""
@@ -117,3 +124,10 @@ def _is_undamaged_primary(config: SupervisorConfig, name: str) -> bool:
     # Only the relay passes a request to another node's supervisor.
     status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else SupervisorStatus()
     return not status.error and not status.damaged
+
+
+def _size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:
+        return 0

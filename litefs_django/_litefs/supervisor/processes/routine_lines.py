@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from typing import Literal
 
 _PATIENCE = 30.0  # seconds of retries after which one is shown; a failover takes less
 _QUIET = 10.0  # seconds without a retry that end a series
@@ -79,14 +80,14 @@ class RoutineLines:
         self._last_retry = -math.inf
         self._hidden_since = -math.inf
 
-    def is_routine(self, message: str, now: float) -> bool:
-        """Call this once for each message. `now` is time.monotonic()."""
+    def classify(self, message: str, now: float) -> Literal["DEBUG", "INFO"]:
+        """Return the level of the next message: DEBUG if it is routine. `now` is time.monotonic()."""
         if not _RETRY.fullmatch(message):
-            return bool(_ROUTINE.fullmatch(message))
+            return "DEBUG" if _ROUTINE.fullmatch(message) else "INFO"
         if now - self._last_retry > _QUIET:
             self._hidden_since = now
         self._last_retry = now
         if now - self._hidden_since < _PATIENCE:
-            return True
+            return "DEBUG"
         self._hidden_since = now
-        return False
+        return "INFO"

@@ -10,7 +10,7 @@ from pathlib import Path
 from litefs_django._litefs.raft.rules.timing import StallDetector
 
 TIMEOUT = 6.0  # seconds without progress after which work hangs
-INTERVAL = 0.25  # seconds between two calls of `is_hanging`
+INTERVAL = 0.25  # seconds between two calls of `detect_hang`
 
 _PROGRESS = 512 << 10  # bytes; logs and the checks themselves write less within TIMEOUT
 _SECTOR = 512
@@ -26,8 +26,8 @@ class HangDetector:
         self._bytes: int | None = None
         self._steps = 0
 
-    def is_hanging(self, work: object) -> bool:
-        """Return True if the work hangs. `work` identifies it, and is None while there is none."""
+    def detect_hang(self, work: object) -> bool:
+        """Count the time since the last call, and return True if the work hangs. `work` identifies it, or is None."""
         if work is None or work != self._work:
             self._work = work
             self._bytes = None

@@ -28,7 +28,7 @@ _TIMEOUT = 2.0  # seconds
 
 
 class BackupDelayWatch(Watch):
-    """`delays` has the databases with a delay. `ask_primary` returns None while there is no primary."""
+    """Keeps `delays` for the databases that have one. `ask_primary` returns None while there is no primary."""
 
     name = "backup-delays"
     interval = 5.0
@@ -74,7 +74,7 @@ class BackupDelayWatch(Watch):
         return counts
 
     def _save(self) -> None:
-        content = {"version": _VERSION, "databases": {name: asdict(each) for name, each in self.delays.items()}}
+        content = {"version": _VERSION, "databases": {name: asdict(delays) for name, delays in self.delays.items()}}
         try:
             write_atomically(self._data_path / _NAME, json.dumps(content))
         except OSError:
@@ -89,7 +89,7 @@ def _read(path: Path) -> Mapping[str, Delays]:
         content = json.loads(path.read_bytes())
         if content["version"] != _VERSION:
             return {}
-        return {name: from_json(Delays, each) for name, each in content["databases"].items()}
+        return {name: from_json(Delays, saved) for name, saved in content["databases"].items()}
     except (OSError, ValueError, LookupError, TypeError):
         return {}
 

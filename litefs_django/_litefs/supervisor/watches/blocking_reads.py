@@ -23,14 +23,14 @@ _MESSAGE = "this node can neither become the primary nor receive writes, because
 
 
 class BlockingReadsWatch(Watch):
-    """Only asks LiteFS while the cluster's writes wait for it."""
+    """Asks LiteFS if it waits for a read, but only while the cluster's writes wait for LiteFS."""
 
     name = "blocking-reads"
 
     def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess) -> None:
         self._config = config
         self._litefs = litefs
-        self._blocked: tuple[int, float] | None = None  # the generation of LiteFS, and since when
+        self._blocked: tuple[int | None, float] = (None, 0.0)  # the generation of LiteFS, and since when
         self._is_reported = False
 
     @property
@@ -50,15 +50,13 @@ class BlockingReadsWatch(Watch):
         return [Rule.NO_CANDIDATE.problem(f"{_MESSAGE}.", fix=fix)]
 
     def _seconds_blocked(self) -> float:
-        blocked = self._blocked
-        if blocked is None or blocked[0] != self._litefs.generation:
-            return 0.0
-        return time.monotonic() - blocked[1]
+        generation, since = self._blocked
+        return time.monotonic() - since if generation == self._litefs.generation else 0.0
 
     def check(self) -> None:
         generation = self._litefs.generation
         if not self._is_blocked():
-            self._blocked = None
+            self._blocked = (None, 0.0)
             self._is_reported = False
         elif not self._seconds_blocked():
             # LiteFS takes its lock several times in a failover, so one look may only have found an ordinary read.

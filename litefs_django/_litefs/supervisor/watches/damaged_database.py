@@ -56,6 +56,7 @@ def check(directory: Path, read_position: Callable[[], Position | None]) -> Verd
 
 
 def _compare(directory: Path, position: Position) -> Verdict:
+    """Compare once. Return UNKNOWN if LiteFS has changed the files in a way that the comparison cannot follow."""
     start = read_transaction(directory, position.txid)
     if start is None or (start.last, start.after) != (position.txid, int(position.checksum, 16)):
         # LiteFS keeps the last file. Only a snapshot from the primary replaces it, and then is the only one.

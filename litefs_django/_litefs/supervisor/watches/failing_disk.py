@@ -32,16 +32,16 @@ class DiskProbe(Watch):
         self.writes = 0
         self.error = ""
         self.free_space: int | None = None
-        self._has_written = False
+        self._skips_next_write = False
         self._data_path = data_path
         self._file: IO[bytes] | None = None
 
     def check(self) -> None:
         self.is_waiting = True
         self.free_space = free_space(self._data_path)
-        if self._has_written:
+        if self._skips_next_write:
             self.is_waiting = False
-            self._has_written = False
+            self._skips_next_write = False
             return
         try:
             # The file has no name, so it is never left behind. Overwriting it needs no free space.
@@ -60,7 +60,7 @@ class DiskProbe(Watch):
         self.writes += 1
         self.is_waiting = False
         self.error = ""
-        self._has_written = True
+        self._skips_next_write = True
 
 
 class FailingDiskWatch(Watch):
@@ -98,9 +98,9 @@ class FailingDiskWatch(Watch):
         previous = self.problem
         write = self.probe.writes if self.probe.is_waiting else None
         # Each detector counts the time between its calls, so all of them need each call.
-        self._is_slow = self._slow.is_hanging(write)
-        makes_no_progress = self._detector.is_hanging(write)
-        is_too_slow = self._too_slow.is_hanging(write)
+        self._is_slow = self._slow.detect_hang(write)
+        makes_no_progress = self._detector.detect_hang(write)
+        is_too_slow = self._too_slow.detect_hang(write)
         if makes_no_progress or is_too_slow:
             what = f"fails ({self.probe.error})" if self.probe.error else "hangs"
             self.problem = f"The disk of {self._data_path} {what}."

@@ -83,6 +83,7 @@ class FailingWritesWatch(Watch):
         writes = write_counters.read(self._path)
         self._writes = writes
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
+            # Another node writes now, so these failures no longer matter.
             write_counters.reset(self._path)
         if not report.is_primary and not self._was_primary:
             # The first check as a replica has reset the rest.
@@ -91,15 +92,15 @@ class FailingWritesWatch(Watch):
             # No transaction has begun since the last check, so one may be stuck.
             self._holder = self._find_holder(self._writer_lock)
             self._stopped_holder = self._find_stopped_holder()
-            self._foreign = self._find_foreign()
+            self._foreign = self._poll_foreign()
         else:
             self._holder = None
             self._foreign = None
             # A primary keeps this value: transactions still begin while a stopped process has the commit lock.
             if not report.is_primary:
                 self._stopped_holder = None
-        self._is_blocked = self._blocking.is_hanging(self._open_transaction())
-        reason = self._find_reason(writes, is_primary=report.is_primary)
+        self._is_blocked = self._blocking.detect_hang(self._open_transaction())
+        reason = self._detect_fault(writes, is_primary=report.is_primary)
         self._fault = (generation, reason)
         self._was_primary = report.is_primary
 
@@ -118,15 +119,16 @@ class FailingWritesWatch(Watch):
     def _is_still_stopped(self) -> bool:
         return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
 
-    def _find_reason(self, writes: WriteCounts, *, is_primary: bool) -> str:
-        """Return why this node has to give up its role; "" if it need not. Call this regularly."""
+    def _detect_fault(self, writes: WriteCounts, *, is_primary: bool) -> str:
+        """Update the detectors. Return why this node has to give up its role; "" if it need not."""
         holder = self._holder
         name = self._database
         sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
         sleeping_statement = (writes.statements, sleep) if sleep else None
-        is_hanging = self._hanging.is_hanging(sleeping_statement)
-        is_stopped = self._stopped.is_hanging(self._stopped_holder if self._is_still_stopped() else None)
-        is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
+        is_hanging = self._hanging.detect_hang(sleeping_statement)
+        is_stopped = self._stopped.detect_hang(self._stopped_holder if self._is_still_stopped() else None)
+        failing_generation = writes.generation if is_primary and self._has_failed(writes) else None
+        is_failing = self._failing.detect_hang(failing_generation)
         if is_stopped:
             return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
         # A restart does not help with a disk that hangs, so FailingDiskWatch decides. But a known fault continues:
@@ -143,7 +145,7 @@ class FailingWritesWatch(Watch):
     def _count_bytes(self) -> int:
         return self._disk.bytes_written() + activity.bytes_transferred(self._litefs.pid) // _LITEFS_SHARE
 
-    def _find_foreign(self) -> int | None:
+    def _poll_foreign(self) -> int | None:
         """Return the next TXID while any process has SQLite's write lock, otherwise None."""
         if time.monotonic() < self._next_request:
             return self._foreign

@@ -31,6 +31,9 @@ class ReadinessWatch(Watch):
         if self._address.startswith("@"):
             # The socket is in the abstract namespace.
             self._address = "\0" + self._address[1:]
+
+    def start_if_needed(self) -> None:
+        """Start the thread if systemd waits for the notification."""
         if self._address:
             self.start()
 
@@ -49,6 +52,9 @@ class ReadinessWatch(Watch):
     def _is_serving(self) -> bool:
         if self._app is None:
             return True
-        if self._config.name not in self._config.applications or not self._app.is_serving:
-            return self._app.is_serving
+        if not self._app.is_serving:
+            return False
+        if self._config.name not in self._config.applications:
+            # The node has no URL, so there is no health check to ask.
+            return True
         return ServerProbe(self._config, self._config.name).is_ready(_ANSWER_TIMEOUT)

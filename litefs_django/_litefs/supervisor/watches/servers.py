@@ -157,19 +157,20 @@ class OwnServerProbe(ServerProbe):
     def _on_silence(self, seconds: float) -> None:
         config = self._config
         now = time.monotonic()
+        # Complaints count only for a server that answers here.
+        self._complaints = (0.0, 0.0)
         if isinstance(self._error, TimeoutError) and overload.has_made_progress(config.run_path, TIMEOUT):
             # The server is only busy. Another primary would get the same load.
             self.failing_since = None
             self.fault = ""
-            self._complaints = (0.0, 0.0)
             return
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
-        self._complaints = (0.0, 0.0)
         self.is_excused = self._has_harmless_cause(seconds, now)
         super()._on_silence(seconds)
 
     def _has_harmless_cause(self, silent_for: float, now: float) -> bool:
+        """Return True if the server is silent for a reason for which the node should keep the role."""
         server = self._app.application
         if server is None:
             return True

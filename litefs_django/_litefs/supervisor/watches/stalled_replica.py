@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 
 from litefs_django._litefs.databases.positions import Positions
-from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.supervisor.other_primary import has_better_server
+from litefs_django._litefs.supervisor.processes.first_sync import stat_files
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
@@ -30,7 +30,7 @@ _WORK_FILES = ("dbs/*/ltx/*.tmp", "dbs/*/database", f"{unreplicated.DIRECTORY}/*
 
 
 class StalledReplicaWatch(Watch):
-    """Calls `publish` with True while visitors should use other nodes."""
+    """Compares a silent replica with the primary. Calls `publish` with True while visitors should use other nodes."""
 
     name = "stall-watch"
 
@@ -63,9 +63,8 @@ class StalledReplicaWatch(Watch):
             self._end_stall()
             return
         wanted = self._ask_primary()
-        try:
-            positions = self._config.peers.client(self._config.name, _ANSWER_TIMEOUT).positions()
-        except LiteFSApiError:
+        positions = self._config.find_positions(self._config.name, _ANSWER_TIMEOUT)
+        if positions is None:
             return
         now = time.monotonic()
         if wanted is None:
@@ -96,6 +95,7 @@ class StalledReplicaWatch(Watch):
             self._publish(True)
 
     def _handle_stall(self, generation: int, now: float) -> None:
+        """Fail the health checks after MAX_LAG. Request a restart if no file changes for much longer."""
         reason = f"this replica has applied no transaction for {now - self._behind_since:.0f} s"
         if now > self._behind_since + self._config.max_lag:
             self._begin_stall(reason)
@@ -117,25 +117,16 @@ class StalledReplicaWatch(Watch):
 
     def _ask_primary(self) -> Positions | None:
         """Return the primary's positions; None if no primary answers."""
+        config = self._config
 
         def ask(name: str) -> Positions | None:
-            client = self._config.peers.client(name, _ANSWER_TIMEOUT)
-            try:
-                return client.positions() if client.info().is_primary else None
-            except LiteFSApiError:
-                return None
+            info = config.peers.find_info(name, _ANSWER_TIMEOUT)
+            return config.find_positions(name, _ANSWER_TIMEOUT) if info and info.is_primary else None
 
-        answers = call_for_each(self._config.others, ask, _ANSWER_TIMEOUT)
+        answers = call_for_each(config.others, ask, _ANSWER_TIMEOUT)
         return next((positions for positions in answers.values() if positions is not None), None)
 
     def _read_work_files(self) -> set[tuple[int, int]]:
-        found = set()
-        for pattern in _WORK_FILES:
-            for path in self._config.data_path.glob(pattern):
-                try:
-                    status = path.stat()
-                except FileNotFoundError:
-                    # LiteFS has renamed the file.
-                    continue
-                found.add((status.st_size, status.st_mtime_ns))
-        return found
+        """Return a value that changes while LiteFS works on a large transaction."""
+        files = stat_files(self._config.data_path, *_WORK_FILES)
+        return {(file.st_size, file.st_mtime_ns) for file in files}

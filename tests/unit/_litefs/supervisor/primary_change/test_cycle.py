@@ -24,7 +24,8 @@ class Primary:
         self.survey = Mock(health=self.health, own_defects=lambda: self.own, suspected=Defect.NONE)
         self.survey.config.configure_mock(name="a", databases=())
         self.survey.litefs.mount_report = MountReport(is_up=True, is_primary=True)
-        self.switchovers = Mock(is_stopping=False, lease_status=lambda: None)
+        self.survey.litefs.lease_status = lambda: None
+        self.switchovers = Mock(is_stopping=False)
         self.switchovers.ask_members = lambda started_after: (self.own, {"b": Defect.NONE})
         monkeypatch.setattr(cycle, "time", Mock(monotonic=lambda: self.now))
         monkeypatch.setattr(cycle, "run_in_thread", lambda work: work())
@@ -64,7 +65,7 @@ def test_a_server_that_has_failed_as_a_replica_too(primary: Primary) -> None:
 
 def test_a_better_node_waits_again_if_the_role_returns_at_once(primary: Primary) -> None:
     lease = Mock(successors=["b"], layout=Layout(priorities={"b": 2}))
-    primary.switchovers.lease_status = lambda: lease
+    primary.survey.litefs.lease_status = lambda: lease
     assert [primary.count_handovers(seconds, step=1) for seconds in (10, 1, 10)] == [0, 1, 0]
     primary.cycle.keep_role()
     assert primary.count_handovers(100) == 0

@@ -51,7 +51,9 @@ def test_excused_server(is_excused: bool, worst: Defect) -> None:
 
 @pytest.mark.parametrize(("is_serving", "seconds"), [(True, 2.0), (False, 0.25)])
 def test_a_stop_hurries_once_the_server_has_exited(is_serving: bool, seconds: float) -> None:
-    nodes = Mock(config=Mock(others=[]), litefs=Mock(lease=None), ask=Mock(return_value=(Defect.NONE, {})))
+    nodes = Mock(
+        config=Mock(others=[]), litefs=Mock(lease_status=lambda: None), ask=Mock(return_value=(Defect.NONE, {}))
+    )
     nodes.health.app.is_serving = is_serving
     with pytest.raises(SupervisorError, match="No other node"):
         SwitchoverCoordinator(nodes, Mock(), Mock()).step_down(600, "")

@@ -35,13 +35,13 @@ NO_BACKUP = "no backup client configured, skipping"
     ],
 )
 def test_errors_and_unknown_lines_are_not_routine(message: str, is_routine: bool) -> None:
-    assert RoutineLines().is_routine(message, 0) is is_routine
+    assert RoutineLines().classify(message, 0) == ("DEBUG" if is_routine else "INFO")
 
 
 def test_only_lasting_retries_are_shown() -> None:
     lines = RoutineLines()
     seconds = [*range(5), *range(100, 170), *range(300, 305)]
-    assert [second for second in seconds if not lines.is_routine(REFUSED, second)] == [130, 160]
+    assert [second for second in seconds if lines.classify(REFUSED, second) == "INFO"] == [130, 160]
 
 
 @pytest.mark.parametrize(("target", "level"), [("terminal", None), ("verbose", " DEBUG "), ("journal", "<7>")])

@@ -48,15 +48,15 @@ def test_a_slow_disk(seconds_until: Run, bytes_per_second: int, hangs: bool) -> 
 
     def check(now: float) -> bool:
         written[0] = int(now * bytes_per_second)
-        return detector.is_hanging("one commit")
+        return detector.detect_hang("one commit")
 
     assert seconds_until(check) == (pytest.approx(TIMEOUT, abs=0.5) if hangs else None)
 
 
 def test_other_work_and_no_work(seconds_until: Run) -> None:
     detector = HangDetector()
-    assert seconds_until(lambda now: detector.is_hanging(now // 5)) is None
-    assert seconds_until(lambda now: detector.is_hanging(None)) is None
+    assert seconds_until(lambda now: detector.detect_hang(now // 5)) is None
+    assert seconds_until(lambda now: detector.detect_hang(None)) is None
 
 
 @pytest.mark.parametrize(("number", "fails"), [(errno.EIO, True), (errno.EROFS, True), (errno.ENOSPC, False)])

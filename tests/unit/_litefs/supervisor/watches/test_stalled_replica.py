@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,7 +11,9 @@ import pytest
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches import stalled_replica
 
 
@@ -25,6 +28,8 @@ class Replica:
         self.litefs = Mock(generation=2, mount_report=MountReport(is_up=True))
         self.config = Mock(others=["primary"], applications={}, data_path=path, max_lag=10, max_replication_wait=30)
         self.config.peers.client = lambda name, timeout: self.primary if name == "primary" else self.own
+        self.config.peers.find_info = partial(Peers.find_info, self.config.peers)
+        self.config.find_positions = partial(SupervisorConfig.find_positions, self.config)
         self.watch = stalled_replica.StalledReplicaWatch(self.config, self.litefs, self.published.append)
 
     def after(self, seconds: int) -> str:
