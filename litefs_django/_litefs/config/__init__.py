@@ -1,0 +1,1 @@
+"""The LITEFS setting as validated dataclasses, and the litefs.yml that follows from it."""

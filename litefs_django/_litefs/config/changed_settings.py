@@ -22,7 +22,10 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
         ('["METRICS"]', settings.metrics),
         ('["ALERTS"]', settings.alerts),
     ]
-    found = {f'LITEFS{path}["{key}"]': text for path, section in sections if section for key, text in _values(section)}
+    found: dict[str, str] = {}
+    for path, section in sections:
+        if section:
+            found |= {f'LITEFS{path}["{key}"]': text for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}
     # Only the names, because a deployed site's paths lead through its release. Format 6 lacks the key.
     del found[_SHARED]
@@ -45,6 +48,7 @@ def changes(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[str]:
 
 
 def _values(section: Any) -> Iterator[tuple[str, str]]:
+    """Yield the key and the text of each setting that a dataclass declares."""
     for field in fields(section):
         if declaration := field.metadata.get("declaration"):
             value = getattr(section, field.name)

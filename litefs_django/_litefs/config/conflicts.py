@@ -4,15 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
+from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, SECRET_EXAMPLE, LiteFSSettings, endpoint
+from litefs_django._litefs.config.settings import (
+    DEFAULT_PRIORITY,
+    SECRET_EXAMPLE,
+    LeaderElectionMode,
+    LiteFSSettings,
+    endpoint,
+)
 from litefs_django._litefs.errors import SettingProblem
+
+_WRITE_SECRET = f"Write {SECRET_EXAMPLE}."
+_WRITE_URL = "Write the base URL of that node's application server, like 'http://10.0.0.1:8000'."
 
 
 def find_conflicts(settings: LiteFSSettings, problems: list[SettingProblem]) -> None:
     """Add each conflict to `problems`, except those between settings that already have a problem."""
     for check, keys in _CHECKS:
+        # A setting is named like LITEFS["KEY"]["INNER_KEY"].
         invalid = {problem.setting.split('"')[1] for problem in problems if '"' in problem.setting}
         if not keys & invalid:
             problems += check(settings)
@@ -21,29 +32,29 @@ def find_conflicts(settings: LiteFSSettings, problems: list[SettingProblem]) -> 
 def forwarding_problems(settings: LiteFSSettings) -> list[SettingProblem]:
     """Return the settings that LiteFSMiddleware needs and that are missing. A single node needs none."""
     problems: list[SettingProblem] = []
-    if not settings.has_other_nodes:
+    mode = settings.forwarding
+    if not settings.has_other_nodes or mode == "replay":
         return problems
-    if settings.forwarding == "forward" and not settings.secrets:
-        problems.append(
-            SettingProblem(
-                "E030",
-                'LITEFS["SECRET"]',
-                "is missing. LiteFSMiddleware signs forwarded requests with it.",
-                f"Write {SECRET_EXAMPLE}.",
-            )
-        )
-    for node in settings.cluster.data_nodes if settings.cluster.is_listed else ():
-        for mode, key, url in (("forward", "URL", node.url), ("redirect", "PUBLIC_URL", node.public_url)):
-            if settings.forwarding == mode and url is None:
-                problems.append(
-                    SettingProblem(
-                        "E031",
-                        f'LITEFS["NODES"]["{node.name}"]["{key}"]',
-                        f'is missing, and LITEFS["FORWARDING"] is {mode!r}.',
-                        "Write the base URL of that node's application server, like 'http://10.0.0.1:8000'.",
-                    )
-                )
+    if mode == "forward" and not settings.secrets:
+        message = "is missing. LiteFSMiddleware signs forwarded requests with it."
+        problems.append(SettingProblem("E030", _key("SECRET"), message, _WRITE_SECRET))
+    if settings.cluster.is_listed:
+        message = f'is missing, and LITEFS["FORWARDING"] is {mode!r}.'
+        for node in settings.cluster.data_nodes:
+            key, url = ("URL", node.url) if mode == "forward" else ("PUBLIC_URL", node.public_url)
+            if url is None:
+                problems.append(SettingProblem("E031", _key("NODES", node.name, key), message, _WRITE_URL))
     return problems
+
+
+def _key(*path: object) -> str:
+    """Return a setting as users write it, like LITEFS["NODES"]["web1"]."""
+    return "LITEFS" + "".join(f'["{key}"]' for key in path)
+
+
+def _use_election(mode: LeaderElectionMode) -> str:
+    """Return the hint for a setting that only this mode has."""
+    return f'Remove it, or set LITEFS["LEADER_ELECTION"] to {mode!r}.'
 
 
 def _check_names(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -51,7 +62,7 @@ def _check_names(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     hint = f"The nodes are: {', '.join(sorted(node.name for node in cluster.nodes)) or 'none'}."
     for key, name in (("NODE", cluster.this_name), ("PRIMARY", cluster.primary)):
         if name is not None and cluster.get(name) is None:
-            yield SettingProblem("E006", f'LITEFS["{key}"]', f'{name!r} is not in LITEFS["NODES"].', hint)
+            yield SettingProblem("E006", _key(key), f'{name!r} is not in LITEFS["NODES"].', hint)
 
 
 def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -63,7 +74,7 @@ def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
         if node.url is not None and endpoint(node.url)[0] == node.address.lower():
             ports.append(("URL", endpoint(node.url)[1]))
         for key, port in ports:
-            path = f'LITEFS["NODES"]["{node.name}"]["{key}"]'
+            path = _key("NODES", node.name, key)
             first = used.setdefault((node.address.lower(), port), path)
             if first != path:
                 message = f"{first} is also port {port} of {node.address}."
@@ -74,14 +85,10 @@ def _check_primary(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode = settings.leader_election
     primary = settings.cluster.primary
     if settings.has_fixed_primary and primary is None:
-        yield SettingProblem("E005", 'LITEFS["PRIMARY"]', "is missing.", 'Write the name of one of LITEFS["NODES"].')
+        yield SettingProblem("E005", _key("PRIMARY"), "is missing.", 'Write the name of one of LITEFS["NODES"].')
     elif not settings.has_fixed_primary and primary is not None:
-        yield SettingProblem(
-            "E006",
-            'LITEFS["PRIMARY"]',
-            f'is {primary!r}, but with LITEFS["LEADER_ELECTION"] {mode!r} the nodes elect their primary.',
-            "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'static'.",
-        )
+        message = f'is {primary!r}, but with LITEFS["LEADER_ELECTION"] {mode!r} the nodes elect their primary.'
+        yield SettingProblem("E006", _key("PRIMARY"), message, _use_election("static"))
 
 
 def _check_primary_url(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -89,155 +96,128 @@ def _check_primary_url(settings: LiteFSSettings) -> Iterator[SettingProblem]:
         return
     if settings.cluster.is_listed:
         message = 'is set together with LITEFS["NODES"].'
-        yield SettingProblem("E006", 'LITEFS["PRIMARY_URL"]', message, 'Remove it, and give each node a "URL".')
+        yield SettingProblem("E006", _key("PRIMARY_URL"), message, 'Remove it, and give each node a "URL".')
     elif settings.has_lease_process:
         message = "is set, but LITEFS[\"LEADER_ELECTION\"] is 'raft'."
-        yield SettingProblem("E006", 'LITEFS["PRIMARY_URL"]', message, 'Remove it, and list LITEFS["NODES"].')
+        yield SettingProblem("E006", _key("PRIMARY_URL"), message, 'Remove it, and list LITEFS["NODES"].')
 
 
 def _check_consul(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode = settings.leader_election
     if mode == "consul" and settings.consul is None:
-        yield SettingProblem(
-            "E005",
-            'LITEFS["CONSUL"]',
-            "is missing, and LITEFS[\"LEADER_ELECTION\"] is 'consul'.",
-            'Write {"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}.',
-        )
+        message = "is missing, and LITEFS[\"LEADER_ELECTION\"] is 'consul'."
+        hint = 'Write {"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}.'
+        yield SettingProblem("E005", _key("CONSUL"), message, hint)
     elif mode != "consul" and settings.consul is not None:
-        yield SettingProblem(
-            "E006",
-            'LITEFS["CONSUL"]',
-            f'is set, but LITEFS["LEADER_ELECTION"] is {mode!r}.',
-            "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'consul'.",
-        )
+        message = f'is set, but LITEFS["LEADER_ELECTION"] is {mode!r}.'
+        yield SettingProblem("E006", _key("CONSUL"), message, _use_election("consul"))
 
 
 def _check_raft(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.has_relay and not settings.secrets:
-        yield SettingProblem(
-            "E005",
-            'LITEFS["SECRET"]',
-            "is missing. With 'raft' the nodes authenticate each other with it.",
-            f"Write {SECRET_EXAMPLE}.",
-        )
+        message = "is missing. With 'raft' the nodes authenticate each other with it."
+        yield SettingProblem("E005", _key("SECRET"), message, _WRITE_SECRET)
 
 
 def _check_bind_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.bind_address is not None and not settings.has_relay:
-        yield SettingProblem(
-            "E006",
-            'LITEFS["BIND_ADDRESS"]',
-            f'is {settings.bind_address!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}.',
-            'Remove it. Without Raft, set LITEFS["LITEFS_YML"] to {"http": {"addr": ":20202"}}.',
-        )
+        message = f'is {settings.bind_address!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}.'
+        hint = 'Remove it. Without Raft, set LITEFS["LITEFS_YML"] to {"http": {"addr": ":20202"}}.'
+        yield SettingProblem("E006", _key("BIND_ADDRESS"), message, hint)
 
 
 def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    witness = next((node for node in settings.cluster.nodes if node.is_witness), None)
-    if witness is not None and not settings.has_lease_process:
-        yield SettingProblem(
-            "E006",
-            f'LITEFS["NODES"]["{witness.name}"]["WITNESS"]',
-            f"is True, but LITEFS[\"LEADER_ELECTION\"] is {settings.leader_election!r}: only with 'raft' nodes vote.",
-            "Remove it.",
-        )
-    elif witness is not None and not settings.cluster.data_nodes:
-        yield SettingProblem(
-            "E006", 'LITEFS["NODES"]', "are all witnesses, which have no data.", 'Remove "WITNESS" from one of them.'
-        )
+    mode = settings.leader_election
+    witnesses = [node.name for node in settings.cluster.nodes if node.is_witness]
+    if witnesses and not settings.has_lease_process:
+        message = f"is True, but LITEFS[\"LEADER_ELECTION\"] is {mode!r}: only with 'raft' nodes vote."
+        yield SettingProblem("E006", _key("NODES", witnesses[0], "WITNESS"), message, "Remove it.")
+    elif witnesses and not settings.cluster.data_nodes:
+        message = "are all witnesses, which have no data."
+        yield SettingProblem("E006", _key("NODES"), message, 'Remove "WITNESS" from one of them.')
 
 
 def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     for node in settings.cluster.nodes:
-        setting = f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'
+        setting = _key("NODES", node.name, "PRIORITY")
         value = f"is {node.priority}"
         if node.priority == DEFAULT_PRIORITY:
             continue
         if settings.has_fixed_primary:
             message = f'{value}, but LITEFS["PRIMARY"] sets the primary.'
-            yield SettingProblem("E006", setting, message, "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'raft'.")
+            yield SettingProblem("E006", setting, message, _use_election("raft"))
         elif node.priority and node.is_witness:
             yield SettingProblem("E006", setting, f"{value}, but a witness cannot be the primary.", "Remove it.")
         elif node.priority and not settings.has_lease_process:
             message = f"{value}, but with Consul, no node can be preferred."
             yield SettingProblem("E006", setting, message, "Remove it, or write 0 if it must never be the primary.")
+
     nodes = settings.cluster.data_nodes
     candidates = [node for node in nodes if node.priority]
     needed = 2 if settings.synchronous_mode == "strict" and len(nodes) > 1 else 1
     if nodes and len(candidates) < needed and not settings.has_fixed_primary:
         role = "the standby that SYNCHRONOUS_MODE 'strict' requires" if candidates else "the primary"
         message = f'have "PRIORITY" 0, so there is no node that can be {role}.'
-        yield SettingProblem("E006", 'LITEFS["NODES"]', message, 'Remove "PRIORITY" from a node with data.')
+        yield SettingProblem("E006", _key("NODES"), message, 'Remove "PRIORITY" from a node with data.')
 
 
 def _check_synchronous_mode(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode = settings.synchronous_mode
-    setting = 'LITEFS["SYNCHRONOUS_MODE"]'
     if mode and not settings.supports_standby:
-        yield SettingProblem(
-            "E006",
-            setting,
+        message = (
             f'is {mode!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}: writes wait for another '
-            "node only with 'raft'.",
-            "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'raft'.",
+            "node only with 'raft'."
         )
+        yield SettingProblem("E006", _key("SYNCHRONOUS_MODE"), message, _use_election("raft"))
     elif mode == "strict" and len(settings.cluster.data_nodes) == 1:
-        yield SettingProblem(
-            "E006",
-            setting,
-            "is 'strict', but only one of LITEFS[\"NODES\"] has data: each write would be refused.",
-            "Set it to True, or add a node with data.",
-        )
+        message = "is 'strict', but only one of LITEFS[\"NODES\"] has data: each write would be refused."
+        yield SettingProblem("E006", _key("SYNCHRONOUS_MODE"), message, "Set it to True, or add a node with data.")
 
 
 def _check_paths(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    paths = {"MOUNT_PATH": settings.mount_path, "DATA_PATH": settings.data_path, "RUN_PATH": settings.run_path}
-    for (key, path), (other_key, other) in combinations(paths.items(), 2):
+    for (first_setting, first), (setting, path) in combinations(_node_paths(settings).items(), 2):
         # DATA_PATH and RUN_PATH may contain each other, but litefs_run locks each of them.
-        may_nest = "MOUNT_PATH" not in (key, other_key) and path != other
-        if not may_nest and (path.is_relative_to(other) or other.is_relative_to(path)):
-            yield SettingProblem(
-                "E006",
-                f'LITEFS["{other_key}"]',
-                f'{str(other)!r} overlaps LITEFS["{key}"] {str(path)!r}.',
-                "Use separate directories.",
-            )
+        if first_setting == _key("MOUNT_PATH") or path == first:
+            yield from _check_overlap(setting, path, {first_setting: first})
 
 
 def _check_shared_paths(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    taken = {f'LITEFS["{key.upper()}"]': getattr(settings, key) for key in ("mount_path", "data_path", "run_path")}
+    taken = _node_paths(settings)
     for name, path in settings.shared_directories:
-        setting = f'LITEFS["SHARED_DIRECTORIES"]["{name}"]'
-        for other_setting, other in taken.items():
-            if path.is_relative_to(other) or other.is_relative_to(path):
-                message = f"{str(path)!r} overlaps {other_setting} {str(other)!r}."
-                yield SettingProblem("E006", setting, message, "Use separate directories.")
+        setting = _key("SHARED_DIRECTORIES", name)
+        yield from _check_overlap(setting, path, taken)
         taken[setting] = path
 
 
+def _node_paths(settings: LiteFSSettings) -> dict[str, Path]:
+    return {_key(name.upper()): getattr(settings, name) for name in ("mount_path", "data_path", "run_path")}
+
+
+def _check_overlap(setting: str, path: Path, taken: Mapping[str, Path]) -> Iterator[SettingProblem]:
+    for other_setting, other in taken.items():
+        if path.is_relative_to(other) or other.is_relative_to(path):
+            message = f"{str(path)!r} overlaps {other_setting} {str(other)!r}."
+            yield SettingProblem("E006", setting, message, "Use separate directories.")
+
+
 def _check_shared_writes(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    """A replica sends its changes of files to the primary's server, whatever FORWARDING is."""
+    """Require SECRET and URLs: a replica sends its changes of files to the primary, whatever FORWARDING is."""
     nodes = settings.cluster.data_nodes
     if not settings.shared_directories or len(nodes) < 2:
         return
     message = 'is missing. Replicas need it to write to LITEFS["SHARED_DIRECTORIES"].'
     if not settings.secrets:
-        yield SettingProblem("E005", 'LITEFS["SECRET"]', message, f"Write {SECRET_EXAMPLE}.")
+        yield SettingProblem("E005", _key("SECRET"), message, _WRITE_SECRET)
     for node in nodes:
         if node.url is None:
-            hint = "Write the base URL of that node's application server, like 'http://10.0.0.1:8000'."
-            yield SettingProblem("E005", f'LITEFS["NODES"]["{node.name}"]["URL"]', message, hint)
+            yield SettingProblem("E005", _key("NODES", node.name, "URL"), message, _WRITE_URL)
 
 
 def _check_drain_time(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.drain_time > settings.stop_timeout / 2:
-        yield SettingProblem(
-            "E006",
-            'LITEFS["DRAIN_TIME"]',
-            f'is {settings.drain_time:g}, more than half of LITEFS["STOP_TIMEOUT"] ({settings.stop_timeout:g}).',
-            f'Set LITEFS["STOP_TIMEOUT"] to {2 * settings.drain_time:g} or more.',
-        )
+        message = f'is {settings.drain_time:g}, more than half of LITEFS["STOP_TIMEOUT"] ({settings.stop_timeout:g}).'
+        hint = f'Set LITEFS["STOP_TIMEOUT"] to {2 * settings.drain_time:g} or more.'
+        yield SettingProblem("E006", _key("DRAIN_TIME"), message, hint)
 
 
 def _set_by(setting: str) -> tuple[str, str]:
@@ -284,7 +264,7 @@ def _check_static_candidate(settings: LiteFSSettings) -> Iterator[SettingProblem
 
 
 def _check_fuse_debug(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    """The debug log asks for the role while `setLease` holds its mutex (LiteFS v0.5.14, fuse/file_system.go)."""
+    """Reject the debug log: it asks for the role while `setLease` has its mutex (v0.5.14, fuse/file_system.go)."""
     if settings.litefs_yml.get("fuse", {}).get("debug", False) is not False:
         message = "makes LiteFS hang when it becomes the primary: its debug log deadlocks with the change of the role."
         yield _yml_problem(("fuse", "debug"), message, 'Remove it. For a log of all calls, set ["tracing"]["path"].')
@@ -302,6 +282,7 @@ def _check_http_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_yml(value: object, rejected: Mapping[str, Any] | None, *path: object) -> Iterator[SettingProblem]:
+    """Check a value of LITEFS_YML at this `path`. `rejected` is the part of REJECTED for it, if there is one."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             entry = (rejected or {}).get(key)
@@ -318,7 +299,7 @@ def _check_yml(value: object, rejected: Mapping[str, Any] | None, *path: object)
 
 
 def _yml_problem(path: tuple[object, ...], message: str, hint: str) -> SettingProblem:
-    return SettingProblem("E008", 'LITEFS["LITEFS_YML"]' + "".join(f'["{key}"]' for key in path), message, hint)
+    return SettingProblem("E008", _key("LITEFS_YML", *path), message, hint)
 
 
 Check = Callable[[LiteFSSettings], Iterator[SettingProblem]]

@@ -58,6 +58,7 @@ class ConfigGenerator:
         return f"http://{'127.0.0.1' if host in ('', '0.0.0.0', '[::]') else host}:{port}"
 
     def render(self) -> str:
+        """Return the text of litefs.yml."""
         return render(self.config)
 
     def write(self, path: Path) -> None:
@@ -83,11 +84,8 @@ class ConfigGenerator:
             # The lease process slows down further attempts (election/consul_api.py).
             return _consul_lease(cluster.this_name, _NOWHERE, consul_api) | {"reconnect-delay": "10ms"}
         if consul is not None:
-            return _consul_lease(
-                cluster.this_name,
-                cluster.this_node.http_url,
-                {"url": consul.url, "key": consul.key, "ttl": format_duration(consul.ttl)},
-            )
+            consul_api = {"url": consul.url, "key": consul.key, "ttl": format_duration(consul.ttl)}
+            return _consul_lease(cluster.this_name, cluster.this_node.http_url, consul_api)
         primary = cluster.get(cluster.primary)
         assert primary is not None, "parse_settings requires PRIMARY with a static lease"
         # Every node names the primary, not itself.
@@ -127,6 +125,8 @@ def render(config: Mapping[str, Any]) -> str:
 
 
 class _QuotingDumper(yaml.SafeDumper):
+    """Writes string values in quotes, keys without them, and no aliases."""
+
     def ignore_aliases(self, data: Any) -> bool:
         return True
 

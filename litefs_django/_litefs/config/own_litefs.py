@@ -63,7 +63,7 @@ def run_path_problem(settings: LiteFSSettings) -> str:
 
 
 def _nearest_existing(path: Path) -> Path:
-    return next(each for each in (path, *path.parents) if os.path.lexists(each))
+    return next(parent for parent in (path, *path.parents) if os.path.lexists(parent))
 
 
 def followed_name(settings: LiteFSSettings, mount: LiteFSMount) -> str | None:

@@ -94,6 +94,7 @@ def _read_section(litefs: _Section, key: str, declared: type[T], example: str) -
 def _read_databases(
     databases: Mapping[str, object], mount_path: Path, problems: list[SettingProblem]
 ) -> tuple[DatabaseConfig, ...]:
+    """Return the databases with a valid NAME. Add a problem for each other one."""
     aliases: dict[str, str] = {}
     # "default" first, because another alias of the same file is the one to remove.
     for alias, raw in sorted(databases.items(), key=lambda database: database[0] != "default"):
@@ -160,6 +161,7 @@ class _Section:
         return default
 
     def convert(self, path: str, value: object, read: Callable[[object], object], default: Any, example: str) -> Any:
+        """Return `read(value)`. If that fails, add a problem that shows no secret, and return the default."""
         try:
             return read(value)
         except (TypeError, ValueError) as error:

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, field
+from dataclasses import MISSING, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 from urllib.parse import urlsplit
@@ -255,13 +255,7 @@ class LiteFSSettings:
         validators.mapping, REQUIRED, 'a dict of LiteFS\'s own keys, like {"log": {"format": "json"}}'
     )
     binary: str | None = setting(validators.text, None, "the path of a program as a str, like '/usr/local/bin/litefs'")
-    secrets: tuple[str, ...] = setting(
-        validators.secrets,
-        (),
-        SECRET_EXAMPLE,
-        key="SECRET",
-        repr=False,
-    )
+    secrets: tuple[str, ...] = setting(validators.secrets, (), SECRET_EXAMPLE, key="SECRET", repr=False)
     forwarding: ForwardingMode = setting(
         validators.one_of(*get_args(ForwardingMode)), "forward", "'forward', 'redirect' or 'replay'"
     )
@@ -291,6 +285,10 @@ class LiteFSSettings:
         if self.cluster.is_listed:
             return len(self.cluster.data_nodes) > 1
         return self.cluster.primary_url is not None or self.forwarding != "forward"
+
+    def without_secrets(self) -> LiteFSSettings:
+        """Return the settings that the rules of health need, without any that may contain a secret."""
+        return replace(self, secrets=(), alerts=None, consul=None, metrics=None, litefs_yml={})
 
     def find_primary(self, name: str | None) -> Node | None:
         """Return the node that LiteFS names as its primary. With Raft, only a node in NODES counts."""
@@ -333,5 +331,6 @@ class LiteFSSettings:
 
 
 def endpoint(url: str) -> tuple[str | None, int]:
+    """Return the host and the port of an http or https URL."""
     parts = urlsplit(url)
     return parts.hostname, parts.port or {"http": 80, "https": 443}[parts.scheme]

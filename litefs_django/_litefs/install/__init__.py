@@ -1,0 +1,1 @@
+"""Finds or builds LiteFS, and checks that this machine can run it."""

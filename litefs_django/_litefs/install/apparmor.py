@@ -31,10 +31,11 @@ def refused_paths(paths: Iterable[Path]) -> list[Path]:
         return []
     if re.search(r"flags=\([^)]*(complain|unconfined)", rules):
         return []
-    return [path for path in paths if not any(each.fullmatch(f"{path}/") for each in allowed)]
+    return [path for path in paths if not any(pattern.fullmatch(f"{path}/") for pattern in allowed)]
 
 
 def command_to_allow(paths: Iterable[Path]) -> str:
+    """Return the command with which root allows mounts on these paths."""
     rules = " ".join(f'mount fstype={{fuse,fuse.*}} -> "{path}/", umount "{path}/",' for path in paths)
     return f"echo {shlex.quote(rules)} >> {_local_rules()} && apparmor_parser --replace {PROFILE}"
 
@@ -44,6 +45,7 @@ def _local_rules() -> Path:
 
 
 def _as_expression(pattern: str) -> re.Pattern[str]:
+    """Translate one of AppArmor's globs. An unknown variable matches any name."""
     pattern = re.sub(r"@\{\w+\}", lambda variable: _VARIABLES.get(variable[0], "*"), pattern)
     parts = re.findall(r"\*\*|.", pattern)
     return re.compile("".join(_WILDCARDS.get(part) or re.escape(part) for part in parts))

@@ -68,7 +68,7 @@ def build(target: Path, progress: Callable[[str], None] = lambda line: None, arc
         )
     environment = go_environment(architecture)
     go = find_go(environment)
-    progress(f"Building LiteFS {VERSION} for linux/{environment['GOARCH']} with {go}")
+    progress(f"Building LiteFS {VERSION} for linux/{architecture} with {go}")
     try:
         with (
             TemporaryDirectory(prefix=".litefs-", dir=target.parent) as beside_target,
@@ -76,7 +76,7 @@ def build(target: Path, progress: Callable[[str], None] = lambda line: None, arc
         ):
             built = Path(beside_target) / "litefs"
             _run_go_build(go, built, _with_directories(go, environment, temporary), progress)
-            if environment["GOARCH"] == native:
+            if architecture == native:
                 verify(built)
             built.replace(target)
     except OSError as error:
@@ -175,7 +175,8 @@ def _run_go_build(go: str, output: Path, environment: Mapping[str, str], progres
         try:
             for line in _lines(process.stdout.fileno()):
                 progress(line or f"go: still building after {time.monotonic() - started:.0f} s")
-                printed += [line] if line else []
+                if line:
+                    printed.append(line)
         except BaseException:
             # The compilers too, before their files are removed.
             os.killpg(process.pid, signal.SIGKILL)

@@ -38,28 +38,19 @@ def missing_requirements(is_root: bool, allow_other: bool) -> list[Requirement]:
             command = f"chmod 666 {FUSE_DEVICE}, as root"
         found.append(Requirement("E010", f"{FUSE_DEVICE} ({error.strerror})", command))
     if not _may_mount():
-        found.append(
-            Requirement(
-                "E011",
-                "the right to mount (CAP_SYS_ADMIN)",
-                "docker run --cap-add SYS_ADMIN --security-opt apparmor=unconfined ...",
-            )
-        )
+        command = "docker run --cap-add SYS_ADMIN --security-opt apparmor=unconfined ..."
+        found.append(Requirement("E011", "the right to mount (CAP_SYS_ADMIN)", command))
     if is_root:
         return found
     if shutil.which("fusermount3") is None:
         found.append(Requirement("E012", "fusermount3", "apt-get install fuse3, or your system's package of that name"))
     if not _has_name():
         user = os.getuid()
-        found.append(
-            Requirement(
-                "E040", f"a name for user {user}, which fusermount3 needs", f"useradd --uid {user} NAME, as root"
-            )
-        )
+        command = f"useradd --uid {user} NAME, as root"
+        found.append(Requirement("E040", f"a name for user {user}, which fusermount3 needs", command))
     if allow_other and not _has_user_allow_other():
-        found.append(
-            Requirement("E013", f"user_allow_other in {FUSE_CONF}", f"echo user_allow_other | sudo tee -a {FUSE_CONF}")
-        )
+        command = f"echo user_allow_other | sudo tee -a {FUSE_CONF}"
+        found.append(Requirement("E013", f"user_allow_other in {FUSE_CONF}", command))
     return found
 
 

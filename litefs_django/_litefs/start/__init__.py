@@ -1,0 +1,1 @@
+"""The steps of litefs_run before it becomes the supervisor: checks, locks and configuration files."""

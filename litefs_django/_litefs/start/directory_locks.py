@@ -1,4 +1,4 @@
-"""Locks on a node's directories, so that no second supervisor uses them."""
+"""Creates a node's directories, and makes sure that no second supervisor uses them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import fcntl
 import os
 import re
 import subprocess
+import sys
 import time
 from pathlib import Path
 
-from litefs_django._litefs.config.directories import is_empty_volume, is_open_volume, owner_problem
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.config.directories import is_empty_volume, is_open_volume, owner_problem, real_shared_path
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
@@ -152,3 +155,27 @@ def _unmount(where: str, path: Path, search_path: str) -> None:
     )
     if result.returncode and is_mounted(path):
         raise SupervisorError(f"{where}: cannot unmount a dead LiteFS: {result.stderr.strip()}.")
+
+
+def prepare_shared_directories(settings: LiteFSSettings) -> dict[str, Path]:
+    """Create the mount points of the shared directories, and return their real paths by name.
+
+    Call this when DATA_PATH is locked. Raise SupervisorError.
+    """
+    paths = {}
+    for name, given in settings.shared_directories:
+        where = f'LITEFS["SHARED_DIRECTORIES"]["{name}"]: {str(given)!r}'
+        path = real_shared_path(given)
+        if any(needed.is_relative_to(path) for needed in (Path.cwd(), Path(sys.prefix).resolve())):
+            raise SupervisorError(f"{where} contains the site's code. Use a directory without code.")
+        if not shared_mounts.find_fault([path], timeout=1.0):
+            raise SupervisorError(f"{where} is in use by another litefs_run. Give each node its own directory.")
+        try:
+            shared_mounts.release(path)  # after a crash
+            path.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise SupervisorError(f"{where} cannot be used ({error}). Let this user write to it.") from error
+        if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+            raise SupervisorError(f"{where} is not writable. Let this user write to it.")
+        paths[name] = path
+    return paths

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 
 from litefs_django._litefs.config.settings import LiteFSSettings
@@ -15,8 +15,7 @@ _NAME = "health-settings.json"
 
 def write(settings: LiteFSSettings) -> None:
     """Write the file without SECRET and the tokens, readable only for its owner."""
-    needed = replace(settings, secrets=(), alerts=None, consul=None, metrics=None, litefs_yml={})
-    write_atomically(settings.run_path / _NAME, json.dumps(asdict(needed), default=str))
+    write_atomically(settings.run_path / _NAME, json.dumps(asdict(settings.without_secrets()), default=str))
 
 
 def read(run_path: Path) -> LiteFSSettings:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import read_cluster_id
@@ -14,6 +13,7 @@ from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.system.threads import call_for_each
+from litefs_django._litefs.system.waiting import wait_for
 
 _TIMEOUT = 1.0  # seconds; nodes that do not answer are ignored
 _MEMBERS_TIMEOUT = 2.5
@@ -41,14 +41,14 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
         lease = ask_status(peers, name, _TIMEOUT).lease
         return lease is not None and this in lease.reachable
 
-    deadline = time.monotonic() + _DISCONNECT_TIMEOUT
-    while any(call_for_each(peers.urls, is_connected_to, _TIMEOUT).values()):
-        if time.monotonic() > deadline:
-            raise SupervisorError(
-                f'LITEFS["NODE"]: {this} is already running on another machine. Stop litefs_run there first, or '
-                'correct "NODE" here.'
-            )
-        time.sleep(0.1)
+    def is_name_free() -> bool:
+        return not any(call_for_each(peers.urls, is_connected_to, _TIMEOUT).values())
+
+    if not wait_for(is_name_free, _DISCONNECT_TIMEOUT, pause=0.1):
+        raise SupervisorError(
+            f'LITEFS["NODE"]: {this} is already running on another machine. Stop litefs_run there first, or '
+            'correct "NODE" here.'
+        )
 
 
 def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> None:

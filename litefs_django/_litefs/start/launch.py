@@ -27,10 +27,9 @@ from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.start.application_files import create_application_files
-from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path
+from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path, prepare_shared_directories
 from litefs_django._litefs.start.joining import check_joining, check_members, check_name
 from litefs_django._litefs.start.listening import check_litefs_port, check_relay_port, wait_for_address
-from litefs_django._litefs.start.shared_directories import prepare_directories
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.synchronous import received_file
 from litefs_django._litefs.system import loopback, unix_socket
@@ -71,10 +70,11 @@ def prepare(
     if shutil.which("fusermount3") is None:
         search_path = f"{_install_helper(settings)}:{search_path}"
     directory_locks += (lock_mount_path(mount_path, search_path),)
-    directories = prepare_directories(settings)
+    directories = prepare_shared_directories(settings)
     wait_for_address(settings, report)
     check_joining(settings)
     check_litefs_port(settings)
+
     litefs_config = ConfigGenerator(settings)
     lease = None
     if settings.has_lease_process:
@@ -87,6 +87,7 @@ def prepare(
     create_application_files(settings)
     health_settings.write(settings)
     watch_config.write_config(settings, alert)
+
     config = _basic_config(settings, lease, directory_locks)
     config = replace(
         config,
