@@ -18,6 +18,8 @@ _PROMPT_CHANGES = 3  # changes of the primary in a day, after which further ones
 
 @dataclass(slots=True)
 class _Channel:
+    """The state of sending to one recipient."""
+
     is_busy: bool = False
     news: dict[str, Entry] = field(default_factory=dict)  # of the last attempt
     tried_at: float = float("-inf")
@@ -27,7 +29,7 @@ class _Channel:
 
 
 class Dispatcher:
-    """The caller reports the result of each message and heartbeat to `finish`."""
+    """Hands out the messages and heartbeats that are due. The caller reports the result of each to `finish`."""
 
     def __init__(self, name: str, channels: Collection[str], ledger: Ledger, now: float) -> None:
         self._name = name
@@ -42,18 +44,27 @@ class Dispatcher:
     @property
     def errors(self) -> dict[str, str]:
         """The last error of each channel that fails. A single lost heartbeat does not count."""
+        tolerated = {HEARTBEAT_CHANNEL: 1}
         channels = self._channels.items()
-        return {name: each.error for name, each in channels if each.failures > (1 if name == HEARTBEAT_CHANNEL else 0)}
+        return {name: channel.error for name, channel in channels if channel.failures > tolerated.get(name, 0)}
 
     def take_messages(self, view: View, now: float) -> dict[str, Message]:
-        """Return the messages to send now, by channel."""
+        """Return the messages to send now, by channel, and mark their channels as busy."""
         # A node that was cut off returns with problems that no longer exist. Only their end is sent.
-        valid = {key: each for key, each in self._ledger.items() if each.kind != "open" or key in view.problems}
+        valid = {key: entry for key, entry in self._ledger.items() if entry.kind != "open" or key in view.problems}
         lasting = [problem for key, problem in view.problems.items() if key in valid and valid[key].kind == "open"]
         messages = {}
         for name, channel in self._channels.items():
             news = {key: entry for key, entry in valid.items() if name in entry.pending}
-            if name != HEARTBEAT_CHANNEL and not channel.is_busy and self._is_due(name, news, view, now):
+            if name == HEARTBEAT_CHANNEL or channel.is_busy:
+                continue
+            if not self._has_work(name, news, now):
+                channel.waiting_since = None
+                continue
+            if channel.waiting_since is None:
+                channel.waiting_since = now
+            # Each node that ranks before this one gets its time to send first.
+            if now - channel.waiting_since >= self._rank(name, view, now) * times.RETRY:
                 channel.is_busy = True
                 channel.news = news
                 channel.tried_at = now
@@ -69,10 +80,11 @@ class Dispatcher:
             return False
         if now < max(self._ready_at, channel.tried_at + times.HEARTBEAT - times.INTERVAL / 2):
             return False
-        brief = {*view.planned, *(key for key, each in view.problems.items() if each.rule is Rule.OVERLOADED)}
-        problems = (each for key, each in view.problems.items() if key in reported or key not in brief)
-        if any(problem.rule is not Rule.HEARTBEAT_FAILS for problem in problems):
-            return False
+        # An overload, or a problem that a deploy or a restart explains, counts only once it is reported.
+        for key, problem in view.problems.items():
+            is_brief = key in view.planned or problem.rule is Rule.OVERLOADED
+            if problem.rule is not Rule.HEARTBEAT_FAILS and (key in reported or not is_brief):
+                return False
         # Without Raft, only the primary knows the state of the backup.
         if channel.failures or (view.primary in view.supervisors and self._rank(HEARTBEAT_CHANNEL, view, now) == 0):
             channel.is_busy = True
@@ -95,31 +107,29 @@ class Dispatcher:
         if name in self._channels:
             self._channels[name].failures = 0
 
-    def _is_due(self, name: str, news: dict[str, Entry], view: View, now: float) -> bool:
+    def _has_work(self, name: str, news: dict[str, Entry], now: float) -> bool:
+        """Return True if a channel has news that are due, or must be tried again."""
         channel = self._channels[name]
         # A change waits for the report of the failure that has caused it.
         changes = self._ledger.of_kind("change").values()
-        sent = sum(name not in each.pending and now - each.made_at < times.DAY for each in changes)
+        sent = sum(name not in change.pending and now - change.made_at < times.DAY for change in changes)
         delay = times.damped(times.PATIENCE + 3 * times.INTERVAL, sent + 1 - _PROMPT_CHANGES)
-        due = {
-            (key, each.revision) for key, each in news.items() if each.kind != "change" or now - each.made_at >= delay
-        }
-        if channel.failures:  # it retries even without news: only a success shows that the channel works again
-            is_new = not due <= {(key, each.revision) for key, each in channel.news.items()}
-            is_ready = now - channel.tried_at >= (times.RETRY if is_new else times.retry_pause(channel.failures))
-        else:
-            is_ready = bool(due)
-        if not is_ready:
-            channel.waiting_since = None
-            return False
-        if channel.waiting_since is None:
-            channel.waiting_since = now
-        return now - channel.waiting_since >= self._rank(name, view, now) * times.RETRY
+        due = {key: entry for key, entry in news.items() if entry.kind != "change" or now - entry.made_at >= delay}
+        if not channel.failures:
+            return bool(due)
+        # A failing channel is tried again even without news: only a success shows that it works again.
+        is_new = any(key not in channel.news or channel.news[key].revision != due[key].revision for key in due)
+        return now - channel.tried_at >= (times.RETRY if is_new else times.retry_pause(channel.failures))
 
     def _rank(self, channel: str, view: View, now: float) -> int:
         """Return the number of nodes that try before this one. It comes last if it has just started, or has failed."""
-        return sum(
-            now < self._ready_at or (channel in status.alert_errors, name) < (channel in self.errors, self._name)
+        # Nodes on which the channel works come first, then the names decide.
+        own_place = (channel in self.errors, self._name)
+        places = [
+            (channel in status.alert_errors, name)
             for name, status in view.supervisors.items()
             if name != self._name and status.alerts.get("version") == VERSION and channel in status.alerts["channels"]
-        )
+        ]
+        if now < self._ready_at:
+            return len(places)
+        return sum(place < own_place for place in places)

@@ -25,7 +25,7 @@ _PAGE = {rb"(?i)\s*<(!doctype html|html)": f"the answer is a web page instead of
 
 
 def request_heartbeat(url: str, *, refuses_pages: bool = False) -> str:
-    """Return the error, or "" after a success. Unlike an exception's text, it never contains the URL."""
+    """Request the URL. Return the error, or "" after a success. The error never contains the URL, a secret."""
     first, *others = split_urls(url)
 
     def request() -> bytes:
@@ -42,7 +42,8 @@ def request_heartbeat(url: str, *, refuses_pages: bool = False) -> str:
         cause = error.reason if isinstance(error, URLError) and isinstance(error.reason, OSError) else error
         if isinstance(cause, TimeoutError):
             return timeout_error()
-        return getattr(cause, "reason" if isinstance(cause, ssl.SSLError) else "strerror", "") or type(cause).__name__
+        attribute = "reason" if isinstance(cause, ssl.SSLError) else "strerror"
+        return getattr(cause, attribute, "") or type(cause).__name__
     if others:
         return "the value has several URLs, and only the first is requested, so remove the others"
     refusals = _REFUSALS | _PAGE if refuses_pages else _REFUSALS

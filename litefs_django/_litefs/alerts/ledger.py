@@ -1,17 +1,25 @@
-"""The record of pending and sent alerts. Nodes merge their copies. Pure."""
+"""The record of pending and sent alerts. Nodes merge their copies, and each stores its own."""
 
 from __future__ import annotations
 
+import json
+import time
 from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any, Literal
 
 from litefs_django._litefs.alerts import times
 from litefs_django._litefs.health.rules import Problem
+from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.threads import run_in_thread
 
 VERSION = 1
 _MAX_CHANGES = 50
+_READ_TIMEOUT = 1.0  # seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +48,7 @@ class Ledger(dict[str, Entry]):
         return {key: entry for key, entry in self.items() if entry.kind == kind}
 
     def merge(self, key: str, entry: Entry) -> None:
+        """Keep the higher revision. Of equal ones, keep the later sighting, and the channels that both still lack."""
         own = self.get(key)
         if own is None or entry.revision > own.revision:
             self[key] = entry
@@ -54,7 +63,9 @@ class Ledger(dict[str, Entry]):
 
     def as_json(self, now: float) -> dict[str, Any]:
         """Return the entries with times relative to `now`, so that the nodes' clocks need not agree."""
-        entries = {key: asdict(_shifted(each, -now)) | {"pending": sorted(each.pending)} for key, each in self.items()}
+        entries = {}
+        for key, entry in self.items():
+            entries[key] = asdict(_shifted(entry, -now)) | {"pending": sorted(entry.pending)}
         return {"version": VERSION, "entries": entries}
 
     def merge_json(self, content: Mapping[str, Any], now: float) -> None:
@@ -67,3 +78,37 @@ class Ledger(dict[str, Entry]):
 
 def _shifted(entry: Entry, seconds: float) -> Entry:
     return replace(entry, made_at=entry.made_at + seconds, seen_at=entry.seen_at + seconds)
+
+
+class LedgerFile:
+    """A copy of the ledger in DATA_PATH, so that a restart of all nodes repeats no message. Alerts work without it.
+
+    Only other threads use the disk, because it may hang.
+    """
+
+    def __init__(self, data_path: Path) -> None:
+        self._path = data_path / "alerts.json"
+        self._saved: object = {}
+        self._writing: Future[None] | None = None
+
+    def load(self, now: float) -> Ledger:
+        """Return the stored ledger; an empty one if the file is missing, damaged or too slow."""
+        ledger = Ledger()
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            content = json.loads(run_in_thread(self._path.read_bytes).result(_READ_TIMEOUT))
+            ledger.merge_json(content, now - max(0.0, time.time() - content["saved_at"]))
+        return ledger
+
+    def save(self, ledger: Ledger, now: float) -> None:
+        """Begin to write the ledger if it has changed. After an error, the next call retries."""
+        state = {key: (entry.revision, entry.pending) for key, entry in ledger.items()}
+        if state == self._saved or (self._writing is not None and not self._writing.done()):
+            return
+        text = json.dumps(ledger.as_json(now) | {"saved_at": time.time()})
+
+        def write() -> None:
+            write_atomically(self._path, text)
+            self._saved = state
+
+        with suppress(RuntimeError):  # out of threads
+            self._writing = run_in_thread(write)

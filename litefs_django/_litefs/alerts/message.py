@@ -23,12 +23,15 @@ def compose(
     news: Collection[Entry], lasting: Sequence[Problem], sender: str, primary: str | None, now: float
 ) -> Message:
     """Return a message with the news and all lasting problems. Some services cut it, so the worst comes first."""
-    opened, changes, ended = ([each for each in news if each.kind == kind] for kind in ("open", "change", "ended"))
-    lines = [f"Sent by {sender}, which sees {f'{primary} as the' if primary else 'no'} primary."]
+    opened = [entry for entry in news if entry.kind == "open"]
+    changes = sorted((entry for entry in news if entry.kind == "change"), key=lambda entry: entry.made_at)
+    ended = [entry for entry in news if entry.kind == "ended"]
+    seen = f"{primary} as the primary" if primary else "no primary"
+    lines = [f"Sent by {sender}, which sees {seen}."]
     lines += _describe_lasting(lasting)
     if changes:
-        changes.sort(key=lambda each: each.made_at)
-        lines += ["", *(f"{formatted_duration(now - each.made_at)} ago, {each.problem.message}" for each in changes)]
+        lines += [""]
+        lines += [f"{formatted_duration(now - entry.made_at)} ago, {entry.problem.message}" for entry in changes]
         lines += ["Visitors who saved something then had to wait, or saw an error."]
     if ended:
         lines += _describe_ended(ended)
@@ -47,7 +50,9 @@ def compose(
 
 def _describe_lasting(problems: Sequence[Problem]) -> Iterator[str]:
     is_noticed = any(problem.rule.affects_visitors for problem in problems)
-    for problem in sorted(join_by_cause(problems), key=lambda each: (each.rule.level != "error", bool(each.node))):
+    # Errors come before warnings, and problems of the cluster before those of a node.
+    ordered = sorted(join_by_cause(problems), key=lambda problem: (problem.rule.level != "error", bool(problem.node)))
+    for problem in ordered:
         yield from ("", f"Problem ({problem.id}): {problem.message}")
         if problem.rule.affects_visitors or not is_noticed:  # otherwise, it would contradict another problem
             yield problem.rule.effect
@@ -55,9 +60,9 @@ def _describe_lasting(problems: Sequence[Problem]) -> Iterator[str]:
 
 
 def _describe_ended(entries: Collection[Entry]) -> Iterator[str]:
-    observers = {(each.problem.id, each.problem.node): each.observer for each in entries}
+    observers = {(entry.problem.id, entry.problem.node): entry.observer for entry in entries}
     yield ""
-    for problem in join_by_cause([each.problem for each in entries]):
+    for problem in join_by_cause([entry.problem for entry in entries]):
         yield f"Ended ({problem.id}, seen by {observers[problem.id, problem.node]}): {problem.message}"
     yield "This no longer affects visitors."
 
@@ -78,5 +83,5 @@ def _topic(entries: Collection[Entry], about_overload: str) -> str:
 
 
 def _names(problems: Iterable[Problem]) -> str:
-    names = {each.node or "the backup" for each in problems if each.node or each.rule.subject == "backup"}
+    names = {problem.node or "the backup" for problem in problems if problem.node or problem.rule.subject == "backup"}
     return ", ".join(sorted(names)) or "the cluster"

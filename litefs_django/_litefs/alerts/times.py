@@ -16,11 +16,15 @@ MEMORY = 7 * DAY  # until an end or a change of the primary is forgotten
 HEARTBEAT = 60.0
 TIMEOUT = 20.0  # for a mail server or a URL
 RETRY = 60.0  # until the first retry, and until the next node sends instead
+_PROMPT_RETRIES = 10  # these take 3 hours
 
 
 def retry_pause(failures: int) -> float:
-    """Retries become rare after 3 hours: a slow server, or a URL with one bad target of two, delivers each of them."""
-    return RETRY * min(2.0 ** (failures - 1), 30) if failures <= 10 else LONGEST_DELAY
+    """Return the pause before the next attempt. It doubles up to half an hour."""
+    if failures > _PROMPT_RETRIES:
+        # A slow server, or a URL with one bad target of two, delivers each attempt although it counts as failed.
+        return LONGEST_DELAY
+    return RETRY * min(2.0 ** (failures - 1), 30)
 
 
 def damped(delay: float, repetitions: int) -> float:

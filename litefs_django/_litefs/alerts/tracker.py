@@ -15,7 +15,7 @@ _DECAY = 0.25  # so a problem adds up if it exists more than a fifth of the time
 
 
 class Tracker:
-    """Runs on each node, so that a failure of the sender costs no time."""
+    """Keeps the ledger up to date. It runs on each node, so that a failure of the sender costs no time."""
 
     def __init__(self, name: str, channels: Collection[str], ledger: Ledger, now: float) -> None:
         self._name = name
@@ -27,7 +27,10 @@ class Tracker:
         self._hidden_at: dict[str, float] = {}
 
     def update(self, view: View, now: float) -> None:
-        """`now` is a time before the nodes were asked. A later one would refresh `seen_at` with each exchange."""
+        """Merge the other nodes' ledgers, and enter the news of this view.
+
+        `now` is a time before the nodes were asked. A later one would refresh `seen_at` with each exchange.
+        """
         for name, status in view.supervisors.items():
             if name != self._name and status.alerts.get("version") == VERSION:
                 self._ledger.merge_json(status.alerts, now)
@@ -55,6 +58,7 @@ class Tracker:
         return replace(entry, serial=entry.serial + 1, pending=self._channels, made_at=now)
 
     def _count(self, view: View, now: float) -> None:
+        """Add the time since the last check to each problem that exists, and let the others decay."""
         elapsed = min(now - self._checked_at, 2 * times.INTERVAL)  # this process may have been paused
         self._checked_at = now
         reported = self._ledger.of_kind("open")
@@ -75,6 +79,8 @@ class Tracker:
                 self._hidden_at[key] = now
 
     def _open(self, view: View, now: float) -> None:
+        """Enter the problems that have lasted long enough."""
+
         def age(key: str) -> float:
             return max(now - self._since.get(key, now), view.ages.get(key, 0.0))
 
@@ -93,19 +99,22 @@ class Tracker:
             self._ledger[key] = entry
 
     def _remind(self, view: View, now: float) -> None:
+        """Renew all lasting problems, in one message, once the oldest report is a day old."""
         reported = self._ledger.of_kind("open").items()
         lasting = {key: entry for key, entry in reported if key in view.problems and key not in view.delegated}
         if any(now - entry.made_at >= times.DAY for entry in lasting.values()):
             self._ledger.update({key: self._renew(entry, now) for key, entry in lasting.items()})
 
     def _end(self, now: float) -> None:
+        """Enter the end of each problem that no node has seen for a while."""
         overdue = {}
         for key, entry in self._ledger.of_kind("open").items():
             calm = now - max(entry.seen_at, self._hidden_at.get(key, self._started_at))
             if calm > 0:
                 overdue[key] = calm - times.damped(times.CALM, entry.returns)
         # Wait a little for the other problems of the same event.
-        if any(-times.CALM < each < 0 for each in overdue.values()) and max(overdue.values()) < times.CALM:
+        is_another_end_near = any(-times.CALM < seconds < 0 for seconds in overdue.values())
+        if is_another_end_near and max(overdue.values()) < times.CALM:
             return
         for key, seconds in overdue.items():
             if seconds >= 0:

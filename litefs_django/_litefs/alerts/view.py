@@ -53,7 +53,7 @@ class View:
         if problem.rule.subject == "backup" and self.primary not in self.supervisors:
             return True
         rules = _HIDDEN_BY.get(problem.rule, ())
-        nodes = {each.node for each in self.problems.values() if each.rule in rules}
+        nodes = {other.node for other in self.problems.values() if other.rule in rules}
         if nodes and (not problem.node or nodes & {"", problem.node}):
             return True
         return self.primary is None or (problem.node or self.primary) in self.unknown
@@ -65,6 +65,7 @@ def key_of(problem: Problem) -> str:
 
 
 def make_view(facts: Facts) -> View:
+    """Return the problems in these facts, and which of them a deploy or a restart explains."""
     statuses = facts.supervisors
     primary = next((report.name for report in facts.reports if report.is_primary), None)
     silent = {name for name, status in statuses.items() if status.error}
@@ -107,11 +108,12 @@ def make_view(facts: Facts) -> View:
 
 
 def _find_ages(facts: Facts, problems: Mapping[str, Problem]) -> dict[str, float]:
-    return {key: problem_age(backup_reports(facts)) for key, each in problems.items() if each.rule is Rule.BACKUP_FAILS}
+    failing = [key for key, problem in problems.items() if problem.rule is Rule.BACKUP_FAILS]
+    return {key: problem_age(backup_reports(facts)) for key in failing}
 
 
 def _find_delegated(facts: Facts, problems: Mapping[str, Problem]) -> Collection[str]:
-    """Without Raft, the first node that answers reports what all nodes see."""
+    """Return the problems that another node reports. Without Raft, the first that answers reports what all see."""
     this = facts.settings.cluster.this_name
     if facts.settings.has_relay or min(facts.answering, default=this) == this:
         return ()

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.system.atomic_file import write_atomically
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.json_records import ConfigFile
 
 MESSAGES = "LITEFS_ALERT_MESSAGES"  # the environment variable with the subject and body for each channel, as JSON
 
@@ -17,8 +15,8 @@ _NAME = "alerts-config.json"
 
 
 @dataclass(frozen=True, slots=True)
-class WatchConfig:
-    """`settings` are for the rules of health, and lack the secrets. `command` sends the `MESSAGES`."""
+class WatchConfig(ConfigFile):
+    """The settings for the rules of health, without secrets, and the `command` that sends the `MESSAGES`."""
 
     settings: LiteFSSettings
     command: Sequence[str]
@@ -33,14 +31,12 @@ def write_config(settings: LiteFSSettings, command: Sequence[str]) -> None:
     if alerts is None or not (alerts.channels or alerts.heartbeat_url):
         path.unlink(missing_ok=True)
         return
-    public = replace(settings, secrets=(), alerts=None, consul=None, metrics=None, litefs_yml={})
-    config = WatchConfig(public, command, list(alerts.channels), alerts.heartbeat_url)
-    write_atomically(path, json.dumps(asdict(config), default=str))
+    WatchConfig(settings.without_secrets(), command, list(alerts.channels), alerts.heartbeat_url).write(path)
 
 
 def read_config(run_path: Path) -> WatchConfig | None:
-    """Return None if alerts are off."""
+    """Return the configuration; None if alerts are off."""
     try:
-        return from_json(WatchConfig, json.loads((run_path / _NAME).read_bytes()))
+        return WatchConfig.read(run_path / _NAME)
     except FileNotFoundError:
         return None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import signal
 import threading
 import time
 from collections.abc import Mapping
@@ -14,7 +13,7 @@ from typing import Any
 from litefs_django._litefs.alerts import times
 from litefs_django._litefs.alerts.dispatcher import Dispatcher
 from litefs_django._litefs.alerts.heartbeat import request_heartbeat
-from litefs_django._litefs.alerts.ledger_file import LedgerFile
+from litefs_django._litefs.alerts.ledger import LedgerFile
 from litefs_django._litefs.alerts.message import Message
 from litefs_django._litefs.alerts.tracker import Tracker
 from litefs_django._litefs.alerts.view import make_view
@@ -34,6 +33,8 @@ _COMMAND_TIMEOUT = 90.0  # seconds to load the project and to send
 
 
 class AlertWatch(Watch):
+    """Judges the cluster in its thread, and leaves the messages in an outbox: only the main thread starts processes."""
+
     name = "alerts"
 
     def __init__(self, config: WatchConfig, peers: Peers, children: ProcessManager) -> None:
@@ -93,9 +94,7 @@ class AlertWatch(Watch):
     def _start_sender(self, messages: Mapping[str, Message]) -> None:
         environment = {MESSAGES: json.dumps(messages)}
         try:
-            child = self._children.start(
-                "alerts", self._config.command, parent_death_signal=signal.SIGKILL, environment=environment
-            )
+            child = self._children.start("alerts", self._config.command, environment=environment)
         except OSError as error:
             for channel in messages:
                 self._finish(channel, f"cannot start litefs_alerts: {error.strerror}")

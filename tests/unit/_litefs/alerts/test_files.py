@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.alerts.ledger_file import LedgerFile
+from litefs_django._litefs.alerts.ledger import LedgerFile
 from litefs_django._litefs.alerts.watch_config import WatchConfig, read_config, write_config
 from litefs_django._litefs.config.parse import parse_settings
 from tests.support.machine import SECRET, wait_until
