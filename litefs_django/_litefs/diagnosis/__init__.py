@@ -1,0 +1,1 @@
+"""The results of litefs_status and litefs_check."""

@@ -20,10 +20,7 @@ from litefs_django._litefs.config.directories import directory_problem
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.health.deploy_commands import (
-    DEPLOY,
-    with_command,
-)
+from litefs_django._litefs.health.deploy_commands import DEPLOY, with_command
 from litefs_django._litefs.health.storage_errors import DELETION_HINT, ENVIRONMENT_FIXES, explain
 from litefs_django._litefs.system.threads import run_in_thread
 
@@ -45,12 +42,12 @@ def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Findi
         directory = Path(urlsplit(url).path)
         if not directory.is_dir():
             return [_missing_directory(name, directory)]
-    trial = database_url(url, f"litefs_check-{settings.cluster.this_name}")
+    test_url = database_url(url, f"litefs_check-{settings.cluster.this_name}")
     found = list(_check_endpoint(url, name))
     try:
-        storage = run_in_thread(lambda: BackupStore(trial).storage).result(_TIMEOUT)
+        storage = run_in_thread(lambda: BackupStore(test_url).storage).result(_TIMEOUT)
         found += _check_access(storage, name, deletes=settings.backup_keep != math.inf)
-        if not any(each.level == "error" for each in found):
+        if not any(finding.level == "error" for finding in found):
             for database in settings.databases:
                 if directory is None or (directory / database.name).is_dir():
                     store = BackupStore(database_url(url, database.name), mkdir=False)
@@ -60,18 +57,15 @@ def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Findi
     except (BackupError, OSError) as error:
         found.append(Finding("error", _SUBJECT, f"{name}: {explain(str(error))[0]}.", _HINT))
     if directory is not None:
-        shutil.rmtree(urlsplit(trial).path, ignore_errors=True)
+        shutil.rmtree(urlsplit(test_url).path, ignore_errors=True)
     return found or [Finding("ok", _SUBJECT, f"{redacted(url)} can be read and written")]
 
 
 def _check_endpoint(url: str, name: str) -> Iterator[Finding]:
     if variable := endpoint_variable(url):
-        yield Finding(
-            "warning",
-            _SUBJECT,
-            f"{name} has no endpoint, so the backup goes to {variable}={redacted(os.environ[variable])}.",
-            "Name the server in the URL, like ?endpoint=https://s3.eu-central-1.amazonaws.com.",
-        )
+        message = f"{name} has no endpoint, so the backup goes to {variable}={redacted(os.environ[variable])}."
+        hint = "Name the server in the URL, like ?endpoint=https://s3.eu-central-1.amazonaws.com."
+        yield Finding("warning", _SUBJECT, message, hint)
 
 
 def _missing_directory(name: str, directory: Path) -> Finding:
@@ -82,12 +76,12 @@ def _missing_directory(name: str, directory: Path) -> Finding:
 
 
 def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Finding]:
-    """Raise TimeoutError."""
+    """Try each kind of request, and report the first one that fails. Raise TimeoutError."""
 
     def write(content: bytes) -> None:
         storage.write(_SMALL, [content], len(content), time.time())
 
-    def replace() -> None:
+    def overwrite() -> None:
         if isinstance(storage, Bucket):
             time.sleep(WRITE_INTERVAL)
         write(_CONTENT)
@@ -95,7 +89,7 @@ def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Fin
     steps: dict[str, Callable[[], object]] = {
         "list files": lambda: storage.files("files"),
         "write files": lambda: write(_CONTENT[:10]),
-        "replace files": replace,
+        "replace files": overwrite,
         "read files": lambda: _read(storage),
     }
     if isinstance(storage, Bucket):

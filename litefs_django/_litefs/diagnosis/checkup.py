@@ -142,7 +142,7 @@ def check_health(facts: Facts, state: LocalState) -> Iterator[Finding]:
     problems = find_problems(facts)
     this = facts.settings.cluster.this_name
     if not state.is_running and not facts.answering:  # `check_supervisor` has said that this node is down
-        problems = [each for each in problems if each.rule not in _STOPPED or each.node not in ("", this)]
+        problems = [problem for problem in problems if problem.rule not in _STOPPED or problem.node not in ("", this)]
     findings = [_as_finding(problem, facts, state) for problem in problems]
     yield from findings
     subjects = {finding.subject for finding in findings}
@@ -150,6 +150,7 @@ def check_health(facts: Facts, state: LocalState) -> Iterator[Finding]:
 
 
 def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
+    """Return a problem's line. It is only a warning if it is expected because this node or the cluster is down."""
     rule = problem.rule
     is_here = problem.node == facts.settings.cluster.this_name
     if is_here and rule is Rule.NODE_DOWN:  # the checks of this machine have the cause, and its level
@@ -157,7 +158,8 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
     elif is_here and rule is Rule.LEASE_UNKNOWN:
         is_expected = bool(facts.own.error)
     else:
-        is_expected = rule in _STOPPED and not state.is_running and not any(each.is_primary for each in facts.reports)
+        has_primary = any(report.is_primary for report in facts.reports)
+        is_expected = rule in _STOPPED and not state.is_running and not has_primary
     if rule.subject:
         subject = rule.subject
         message = problem.message
@@ -168,6 +170,7 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
 
 
 def _summaries(facts: Facts) -> Iterator[tuple[str, str]]:
+    """Yield each subject, and its text for the case that it has no problem."""
     if lease := facts.lease:
         text = f"{lease.holder or 'no node'} holds the lease, {lease.leader} is the Raft leader (term {lease.term})."
         yield "lease", text if lease.votes else f"{text} {lease.vote_status}"
@@ -199,42 +202,35 @@ def _check_urls(settings: LiteFSSettings, running: Sequence[str]) -> Iterator[Fi
         return ""
 
     problems = call_for_each(urls, connect, _CONNECT_TIMEOUT)
-    for name in urls:
+    for name, url in urls.items():
         if problem := problems.get(name, f"no answer within {_CONNECT_TIMEOUT:g} s"):
-            yield Finding(
-                "warning",
-                "forwarding",
-                f'LITEFS["NODES"]["{name}"]["URL"]: cannot connect to {redacted(urls[name])} ({problem}). '
-                "Requests cannot be forwarded to this node.",
-                "Check that the application server is running there and that this machine can reach it.",
+            message = (
+                f'LITEFS["NODES"]["{name}"]["URL"]: cannot connect to {redacted(url)} ({problem}). '
+                "Requests cannot be forwarded to this node."
             )
+            hint = "Check that the application server is running there and that this machine can reach it."
+            yield Finding("warning", "forwarding", message, hint)
     reached = [name for name in urls if problems.get(name) == ""]
     identity = https_identity(settings)
-    for name, found in call_for_each(reached, lambda name: _node_at(urls[name], identity), _CONNECT_TIMEOUT).items():
-        if found == "":
-            yield Finding(
-                "warning",
-                "forwarding",
-                f"The server at {redacted(urls[name])} does not use LiteFSMiddleware. If MIDDLEWARE contains it, the "
-                "server has other settings than this command, and maybe another database.",
-                "Look for DJANGO_SETTINGS_MODULE in the server's configuration.",
-            )
-        elif found not in (None, name):
-            yield Finding(
-                "error",
-                "forwarding",
-                f'LITEFS["NODES"]["{name}"]["URL"]: {redacted(urls[name])} is the URL of {found}.',
-                'Correct the "URL" of both nodes, on all machines.',
-            )
+    findings = call_for_each(reached, lambda name: _check_server(name, urls[name], identity), _CONNECT_TIMEOUT)
+    yield from filter(None, findings.values())
 
 
-def _node_at(url: str, identity: Identity | None) -> str | None:
-    """Return the name of the node whose application answers at this URL.
-
-    Return "" if the application has no health check, and None without a valid answer.
-    """
+def _check_server(name: str, url: str, identity: Identity | None) -> Finding | None:
+    """Return a finding if the server at a node's URL has no health check, or is another node's."""
     try:
         with health_check(url, "liveness", _CONNECT_TIMEOUT, identity) as response:
-            return "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
+            found = "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
     except (OSError, HTTPException, ValueError, LookupError, TypeError):
         return None
+    if not found:
+        message = (
+            f"The server at {redacted(url)} does not use LiteFSMiddleware. If MIDDLEWARE contains it, the "
+            "server has other settings than this command, and maybe another database."
+        )
+        hint = "Look for DJANGO_SETTINGS_MODULE in the server's configuration."
+        return Finding("warning", "forwarding", message, hint)
+    if found != name:
+        message = f'LITEFS["NODES"]["{name}"]["URL"]: {redacted(url)} is the URL of {found}.'
+        return Finding("error", "forwarding", message, 'Correct the "URL" of both nodes, on all machines.')
+    return None

@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -18,11 +17,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.mount import NAMESPACE_HINT, LiteFSMount
 from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.health.deploy_commands import (
-    DEPLOY,
-    RESTART,
-    with_command,
-)
+from litefs_django._litefs.health.deploy_commands import DEPLOY, RESTART, with_command
 from litefs_django._litefs.start.launch import SUPERVISOR_CONFIG
 from litefs_django._litefs.start.listening import Listener, bind_problem, host_and_port
 from litefs_django._litefs.supervisor.watches.activity import is_stopped
@@ -33,6 +28,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 MountState = Literal["none", "responds", "hangs", "stale", "forbidden"]
 
 _MOUNT_TIMEOUT = 1.0  # seconds
+_RESTART_AFTER_CHANGE = "If you have changed the settings, restart litefs_run."
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +51,7 @@ class LocalState:
 
 
 def mount_state(mount_path: Path) -> MountState:
-    """Access the mount in a thread, because access blocks while LiteFS is stopped."""
+    """Return the state of the mount. Access it in a thread, because access blocks while LiteFS is stopped."""
     if not is_mounted(real_mount_path(mount_path)):
         return "none"
     try:
@@ -77,42 +73,31 @@ def check_http_port(settings: LiteFSSettings, state: LocalState) -> Iterator[Fin
         if state.listener.is_ours:
             yield Finding("ok", "port", f"{state.listener} listens on {address}")
     elif state.mount == "responds":
-        yield Finding(
-            "warning",
-            "port",
-            f"LiteFS is running, but does not listen on {address}, where the other nodes connect.",
-            with_command("If you have changed the settings, restart litefs_run.", DEPLOY),
-        )
+        message = f"LiteFS is running, but does not listen on {address}, where the other nodes connect."
+        yield Finding("warning", "port", message, with_command(_RESTART_AFTER_CHANGE, DEPLOY))
     elif bind_problem(host, port) is None:
         yield Finding("ok", "port", f"{address} is free")
 
 
 def check_relay_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
+    """Check that RELAY_PORT is in use while litefs_run is running, and free otherwise."""
     this = settings.cluster.this_node
     address = f"{settings.relay_host}, port {this.relay_port} (RELAY_PORT)"
     problem = bind_problem(settings.relay_host, this.relay_port)
-    is_in_use = problem is not None and problem.errno == errno.EADDRINUSE
-    if is_in_use and is_supervised:
-        return Finding("ok", "port", f"the lease process listens on {address}")
-    if problem is None and is_supervised:
-        return Finding(
-            "error",
-            "port",
-            f"No process listens on {address}, but the other nodes connect to it.",
-            with_command("If you have changed the settings, restart litefs_run.", DEPLOY),
-        )
     if problem is None:
-        return Finding("ok", "port", f"{address} is free")
-    if is_in_use:
-        return Finding(
-            "error", "port", f"Another process uses {address}.", 'Stop it, or set another "RELAY_PORT" for this node.'
-        )
-    return Finding(
-        "error",
-        "port",
-        f"Cannot listen on {address}: {problem.strerror}.",
-        'Set "ADDRESS" to an address of this machine, or LITEFS["BIND_ADDRESS"] to \'0.0.0.0\'.',
-    )
+        if not is_supervised:
+            return Finding("ok", "port", f"{address} is free")
+        message = f"No process listens on {address}, but the other nodes connect to it."
+        hint = with_command(_RESTART_AFTER_CHANGE, DEPLOY)
+    elif problem.errno == errno.EADDRINUSE:
+        if is_supervised:
+            return Finding("ok", "port", f"the lease process listens on {address}")
+        message = f"Another process uses {address}."
+        hint = 'Stop it, or set another "RELAY_PORT" for this node.'
+    else:
+        message = f"Cannot listen on {address}: {problem.strerror}."
+        hint = 'Set "ADDRESS" to an address of this machine, or LITEFS["BIND_ADDRESS"] to \'0.0.0.0\'.'
+    return Finding("error", "port", message, hint)
 
 
 def check_supervisor(settings: LiteFSSettings, state: LocalState) -> Finding:
@@ -137,36 +122,27 @@ def check_supervisor(settings: LiteFSSettings, state: LocalState) -> Finding:
     if this.is_witness:
         return Finding("ok", "supervisor", "litefs_run is running; this node is a witness")
     if state.generation is None:
-        return Finding(
-            "warning",
-            "supervisor",
-            "litefs_run is not running.",
-            "Start LiteFS with litefs_run, which restarts it and reopens connections after a failure.",
-        )
+        hint = "Start LiteFS with litefs_run, which restarts it and reopens connections after a failure."
+        return Finding("warning", "supervisor", "litefs_run is not running.", hint)
     if not is_litefs_up(state.generation):
-        return Finding(
-            "error",
-            "supervisor",
-            "litefs_run is running, but LiteFS is down or still starting.",
-            "litefs_run restarts it. Its output contains the reason.",
-        )
+        hint = "litefs_run restarts it. Its output contains the reason."
+        return Finding("error", "supervisor", "litefs_run is running, but LiteFS is down or still starting.", hint)
     return Finding("ok", "supervisor", "litefs_run and LiteFS are running")
 
 
 def check_changed_settings(settings: LiteFSSettings) -> Iterator[Finding]:
     """Check that litefs_run was started with the current settings, if this user can read its files."""
-    with suppress(OSError, ValueError):
-        started_with = json.loads((settings.run_path / SUPERVISOR_CONFIG).read_text("utf-8")).get("settings", {})
-        if found := ", ".join(changes(started_with, as_text(settings))):
-            yield Finding(
-                "warning",
-                "settings",
-                f"Changed since litefs_run was started on {settings.cluster.this_name}: {found}.",
-                with_command("Restart litefs_run.", RESTART),
-            )
+    try:
+        config = json.loads((settings.run_path / SUPERVISOR_CONFIG).read_text("utf-8"))
+    except (OSError, ValueError):
+        return
+    if found := ", ".join(changes(config.get("settings", {}), as_text(settings))):
+        message = f"Changed since litefs_run was started on {settings.cluster.this_name}: {found}."
+        yield Finding("warning", "settings", message, with_command("Restart litefs_run.", RESTART))
 
 
 def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding]:
+    """Yield the state of the mount, unless it is missing because LiteFS is down."""
     path = settings.mount_path
     pid = state.listener.pid if state.listener and state.listener.is_ours else None
     if state.mount == "responds":
@@ -184,12 +160,7 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
         hint = f"litefs_run unmounts it when it starts. To do it now, run: {' '.join(command)}"
         yield Finding("error", "mount", f"LiteFS has exited and left {path} mounted.", hint)
     elif state.mount == "forbidden":
-        yield Finding(
-            "error",
-            "mount",
-            f"User {os.geteuid()} has no access to {path}.",
-            ACCESS_HINT,
-        )
+        yield Finding("error", "mount", f"User {os.geteuid()} has no access to {path}.", ACCESS_HINT)
     elif is_litefs_up(state.generation):
         hint = with_command(NAMESPACE_HINT, RESTART)
         yield Finding("error", "mount", f"LiteFS is not mounted at {path} for this process.", hint)

@@ -42,6 +42,8 @@ def _of_primary(name: str, layout: Layout, supervisor: SupervisorStatus) -> Role
 
 
 def _of_replica(name: str, primary: str, layout: Layout, record: InSync) -> RoleReason:
+    """Return why a replica is a standby, or why it is not."""
+
     def compare(one: str, other: str) -> RoleReason | None:
         """Return why `one` would be the worse standby."""
         if layout.priority(one) != layout.priority(other):

@@ -23,6 +23,8 @@ from litefs_django._litefs.peers.peers import NodeReport, Peers
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.system.threads import run_in_thread
 
+_DISK_TIMEOUT = 1.0  # seconds
+
 
 def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> ClusterStatus:
     """Ask all nodes. Returns within about 5 seconds, even if some do not answer. With `peers`, SECRET is not needed."""
@@ -31,14 +33,14 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
     primary = facts.supervisor(lease.holder if lease else None)
     times = out_of_sync_times(facts)
     standbys = find_standbys(facts)
-    far = distances(primary)
+    round_trips = distances(primary)
     reasons = role_reasons(primary)
     nodes = {
         report.name: replace(_node(report, facts.supervisor(report.name), times), reason=reasons.get(report.name))
         for report in facts.reports
     }
     listed = [
-        replace(nodes.get(node.name) or _witness(node.name, lease), distance=far.get(node.name))
+        replace(nodes.get(node.name) or _witness(node.name, lease), distance=round_trips.get(node.name))
         for node in settings.cluster.nodes
     ]
     if facts.is_own_litefs:
@@ -74,8 +76,8 @@ def _spaces(data_path: Path) -> dict[str, Space]:
                 spaces[path.name] = space
         return spaces
 
-    with suppress(TimeoutError, OSError):  # the disk may hang
-        return run_in_thread(read).result(1.0)
+    with suppress(OSError):  # also a timeout: the disk may hang
+        return run_in_thread(read).result(_DISK_TIMEOUT)
     return {}
 
 

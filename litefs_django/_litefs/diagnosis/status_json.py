@@ -9,6 +9,7 @@ from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 
 
 def as_dict(status: ClusterStatus) -> dict[str, Any]:
+    """Return the status as plain values. Programs read the keys, so they must not change."""
     return {
         "healthy": status.is_healthy,
         "reasons": [problem.message for problem in status.problems],
@@ -42,7 +43,7 @@ def as_dict(status: ClusterStatus) -> dict[str, Any]:
         "standbys": status.standbys,
         "hands_over_in": status.hands_over_in,
         "alone_since": status.alone_since and status.alone_since.isoformat(timespec="seconds"),
-        "unreplicated": [asdict(each) for each in status.unreplicated],
+        "unreplicated": [asdict(saved) for saved in status.unreplicated],
         "backups": [
             {
                 "database": backup.database,

@@ -88,7 +88,7 @@ def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime
     def since(moment: float | None) -> float:
         return max(0.0, now - moment) if moment else uptime
 
-    counts = (each.backup_delays.get(database) for each in facts.supervisors.values())
+    counts = (supervisor.backup_delays.get(database) for supervisor in facts.supervisors.values())
     # The status only covers the time since this node has started, or has become the primary.
     delays = longest(counts).limited_by(status, now)
     behind = min(since(status.complete_at), uptime)  # the file may be older than this litefs_run
@@ -110,8 +110,8 @@ def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime
 def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
     """Yield the problems, each for the first databases only: an outage of the storage can affect hundreds."""
     problems = list(_all_problems(reports))
-    for id in dict.fromkeys(problem.id for problem in problems):
-        same = [problem for problem in problems if problem.id == id]
+    for rule in dict.fromkeys(problem.rule for problem in problems):
+        same = [problem for problem in problems if problem.rule is rule]
         yield from same[:_MAX_NAMED]
         if rest := same[_MAX_NAMED:]:
             yield replace(rest[0], message=f"{len(same)} databases have this problem. litefs_status lists each backup.")
@@ -134,9 +134,8 @@ def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
             yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
         elif report.behind > _PATIENCE:
             why = f": {reason}" if report.error else ". This is normal for the first copy of a large database"
-            yield Rule.BACKUP_FAILS.problem(
-                f"{backup} is {formatted_duration(report.behind)} behind{why}. {fix}".strip()
-            )
+            message = f"{backup} is {formatted_duration(report.behind)} behind{why}. {fix}"
+            yield Rule.BACKUP_FAILS.problem(message.strip())
         elif report.failing_for > _PATIENCE:
             yield Rule.BACKUP_FAILS.problem(f"{backup}: {reason}. {fix}".strip())
         if report.untested_for > _TEST_INTERVAL:

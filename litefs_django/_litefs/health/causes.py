@@ -25,7 +25,7 @@ def join_by_cause(problems: Collection[Problem]) -> list[Problem]:
     for problem in problems:
         is_symptom = problem.node in down_nodes and problem.rule in _SYMPTOMS
         if problem is down[0]:
-            message = " ".join(each.message for each in (problem, *risks))
+            message = " ".join(part.message for part in (problem, *risks))
             joined.append(replace(problem, message=message))
         elif not is_symptom and problem not in risks:
             joined.append(problem)

@@ -57,7 +57,7 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
     """Yield a problem if the next failure would lose writes or stop them, or if the last one has."""
     lease = facts.lease
     record = _in_sync_record(facts)
-    refusals = {name: each.lease for name, each in facts.supervisors.items() if each.lease and each.lease.refusal}
+    refusals = {name: node.lease for name, node in facts.supervisors.items() if node.lease and node.lease.refusal}
     if refusing := _find_refusing(facts):
         message = f"{refusing} refuses all writes: no other node receives them, and SYNCHRONOUS_MODE is 'strict'."
         yield Rule.WRITES_REFUSED.problem(message, refusing)
@@ -81,8 +81,8 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
 def _are_all_damaged(facts: Facts, record: InSync) -> bool:
     """Return True if each running node that had the newest data has a damaged database, and there is such a node."""
     running = [name for name in record.nodes if facts.lease and name in facts.lease.reachable]
-    rules = [{problem.rule for problem in facts.supervisor(name).problems} for name in running]
-    return bool(rules) and all(Rule.DATABASE_DAMAGED in each for each in rules)
+    rules_by_node = [{problem.rule for problem in facts.supervisor(name).problems} for name in running]
+    return bool(running) and all(Rule.DATABASE_DAMAGED in rules for rules in rules_by_node)
 
 
 def _advise(facts: Facts, record: InSync) -> str:

@@ -6,18 +6,26 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from litefs_django._litefs.health.backup import backup_problems, backup_reports
+from litefs_django._litefs.health.deploy_commands import LOGS, with_command
 from litefs_django._litefs.health.disk import disk_problems
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.in_sync import in_sync_problems
-from litefs_django._litefs.health.load import load_problems, overloaded_nodes
 from litefs_django._litefs.health.own_node import own_litefs_problems
 from litefs_django._litefs.health.replication import replication_problems
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
+from litefs_django._litefs.overload import add_up
 from litefs_django._litefs.replication import unreplicated
 
 _CLOCK_TOLERANCE = 1.0  # seconds; LiteFS reports no fractions
 _WITHOUT_SERVER = (Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED)  # these explain why a server does not answer
+_MIN_REFUSED = 10  # requests in a minute, on all nodes together
+_LISTED_VIEWS = 3
+_MIN_SHARE = 0.01  # of the time, for a view to be listed
+_HANGING_FIX = (
+    "The log has the stacks of the views that hang. Give a timeout to the call in which they wait, and check the "
+    "service behind it."
+)
 
 
 def find_problems(facts: Facts) -> list[Problem]:
@@ -31,7 +39,7 @@ def find_problems(facts: Facts) -> list[Problem]:
         problems += in_sync_problems(facts)
     problems += _node_problems(facts)
     problems += _server_problems(facts)
-    problems += load_problems(facts)
+    problems += _load_problems(facts)
     problems += _clock_problems(facts)
     problems += backup_problems(backup_reports(facts))
     return problems
@@ -122,7 +130,7 @@ def _server_problems(facts: Facts) -> Iterator[Problem]:
         faults = _server_faults(facts, name)
         if facts.supervisor(name).held:
             yield Rule.SERVER_HELD.problem(f"{name}: a deploy holds the requests.", name)
-        elif name in overloaded_nodes(facts):
+        elif name in _overloaded_nodes(facts):
             # An overloaded server is not down, and a restart would not help.
             continue
         elif name in faults:
@@ -167,3 +175,28 @@ def _clock_problems(facts: Facts) -> Iterator[Problem]:
                 "The lag of replicas is wrong by the same amount.",
                 name,
             )
+
+
+def _overloaded_nodes(facts: Facts) -> list[str]:
+    """Return the nodes that refuse requests. A few refusals count only if views hang."""
+    refusing = {name: status.overload for name, status in facts.supervisors.items() if status.overload.refused}
+    total = add_up(refusing.values())
+    return sorted(refusing) if total.refused >= _MIN_REFUSED or total.hanging else []
+
+
+def _load_problems(facts: Facts) -> Iterator[Problem]:
+    """Yield one problem for all servers that refuse requests, because a crowd hits all nodes."""
+    names = _overloaded_nodes(facts)
+    if not names:
+        return
+    total = add_up(facts.supervisor(name).overload for name in names)
+    requests = "1 request" if total.refused == 1 else f"{total.refused} requests"
+    message = f"The site is overloaded: {', '.join(names)} refused {requests} in the last minute."
+    if total.hanging:
+        views = [f"{view} ({count})" for view, count in total.hanging.items()]
+        message += f" Requests hang for more than 30 s in: {', '.join(views[:_LISTED_VIEWS])}."
+    if all_seconds := sum(total.seconds_by_view.values()):
+        shares = {view: seconds / all_seconds for view, seconds in total.seconds_by_view.items()}
+        views = [f"{view} ({share:.0%})" for view, share in shares.items() if share >= _MIN_SHARE]
+        message += f" Views that took the time: {', '.join(views[:_LISTED_VIEWS])}."
+    yield Rule.OVERLOADED.problem(message, fix=with_command(_HANGING_FIX, LOGS) if total.hanging else "")

@@ -5,8 +5,6 @@ The library raises the same exception for most of them. Its text contains the id
 
 from __future__ import annotations
 
-import re
-
 from litefs_django._litefs.backup.status_file import NOT_DELETED
 
 # A status page has room for this many characters of an unknown error.
@@ -49,14 +47,12 @@ _KNOWN = {
     "ConnectionRefused": ("connection refused", _CONNECTION),
     "error sending request": ("cannot connect", _CONNECTION),
 }
-_PATTERN = re.compile("|".join(map(re.escape, _KNOWN)))
 
 
 def explain(error: str) -> tuple[str, str]:
     """Return the reason for an error of the storage, and its fix; for an unknown one its text, and ""."""
-    found = set(_PATTERN.findall(error))
     for name, explanation in _KNOWN.items():  # the first is the most specific
-        if name in found:
+        if name in error:
             return explanation
     text = " ".join(error.partition("\n\nDebug source")[0].split())
     return text[:_MAX_LENGTH].rstrip("."), ""
