@@ -1,5 +1,6 @@
 # What litefs_deploy does on a machine, as root. machine.py sends this file to bash, followed by one call.
 # Each function can be interrupted, and can run again. Root runs no file that the site's user can change.
+# shellcheck shell=bash
 set -euo pipefail
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
@@ -53,6 +54,7 @@ has_python() {
 }
 as_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups "$@"; }
 as_caddy() { setpriv --reuid=caddy --regid=caddy --init-groups "$@"; }
+# shellcheck disable=SC1091 # the file exists only on the machines
 node_name() { (. "$CONFIG/secrets"; echo "$NODE"); }
 
 # Locks
@@ -88,6 +90,7 @@ reset_lock() {
 
 # locked TOKEN FUNCTION ...: calls a function that changes the machine, unless the deploy has lost its lock.
 locked() {
+    # shellcheck disable=SC2015 # the failure of any step counts as a lost lock
     [ -d "$DEPLOY" ] && receive_input && exec 8>> "$DEPLOY/step" && flock 8 && [ "$(content "$DEPLOY/token")" = "$1" ] ||
         { echo "The connection was lost for a while." >&2; exit 255; }
     (exec 8>&-; "${@:2}") # a process that stays behind must not keep the lock
@@ -98,6 +101,7 @@ receive_input() {
     local file directory=$DEPLOY
     ((INPUT_SIZE)) || return 0
     ((INPUT_SIZE < 100000)) || directory=$SITE # not in memory
+    # shellcheck disable=SC2015,SC2094 # any failure ends the script; 7 is read only after 6 is written
     file=$(mktemp -p "$directory") && exec 6> "$file" 7< "$file" && rm "$file" && cat >&6 ||
         fail "Cannot store $INPUT_SIZE bytes in $directory."
     exec <&7 6>&- 7<&-
@@ -111,6 +115,7 @@ file_fact() { printf %s= "$1"; content "$2"; echo; }
 
 facts() {
     local version
+    # shellcheck disable=SC1091 # the file belongs to the machine
     (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
     echo "architecture=$(uname -m)"
     echo "cores=$(getconf _NPROCESSORS_ONLN)"
@@ -192,6 +197,7 @@ from_site() { as_site head -c 100 "$1" 2> /dev/null | tr -cd 'a-z0-9 ' || true; 
 # failing_ports ADDRESS/PORT...: prints each one that accepts no connection, with "refused" or "blocked".
 failing_ports() {
     for target; do
+        # shellcheck disable=SC2016 # the inner shell expands $0
         (error=$(timeout 4 bash -c ': < "/dev/tcp/$0"' "$target" 2>&1) ||
             if [[ $error = *refused* ]]; then echo "$target refused"; else echo "$target blocked"; fi) &
     done
@@ -270,6 +276,7 @@ check_workers() {
 await_server() {
     local restarts state
     restarts=$(systemctl show --property=NRestarts --value litefs-site)
+    # shellcheck disable=SC2018 # a state has only ASCII letters
     state=$(as_site bash --norc -c "$(declare -f watch_server); watch_server \"\$@\"" bash "$RUN/server" "$1" | tr -cd a-z)
     if [ -n "$state" ]; then
         echo "$state"
@@ -343,6 +350,7 @@ has_good_caddy() { is_good_caddy "$(dpkg-query --show --showformat='${Version}' 
 
 # Prints the suite of Debian's backports. Those of Debian 12 have no Caddy.
 backports() (
+    # shellcheck disable=SC1091 # the file belongs to the machine
     . /etc/os-release
     [[ ${ID:-} != debian || ${VERSION_ID:-} = 12 ]] || echo "${VERSION_CODENAME:-}-backports"
 )
@@ -361,6 +369,7 @@ add_backports() {
     suite=$(backports)
     [[ -n $suite && -z $(good_caddy_version) ]] || return 0
     [ -z "$(apt-get indextargets "Codename: $suite")" ] || return 0
+    # shellcheck disable=SC2016 # apt expands $(REPO_URI)
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' "Codename: ${suite%-backports}" | sed -n 1p)
     [ -n "$mirror" ] || return 0
     write "$list" <<< "deb ${mirror%/} $suite main"
@@ -390,6 +399,7 @@ needs_good_caddy() { [ -e "$UNITS/litefs-site.socket" ] && ! has_good_caddy; }
 check_caddy() {
     local fix='This distribution has no newer Caddy. Use Debian 13, or install Caddy 2.8 or later from its makers.'
     ! has_good_caddy || return 0
+    # shellcheck disable=SC2016 # the backticks are part of the message
     [ -z "$(backports)$(good_caddy_version)" ] || fix='To install a newer one, run `litefs_deploy upgrade-os`.'
     fail "$fix"
 }
@@ -543,7 +553,7 @@ configure() {
 
 # Each connection takes Caddy's memory, even while it is idle (DESIGN.md, "The limit on connections").
 limit_connections() {
-    local gigabytes limit address others= rules kernel=/proc/sys/net/netfilter/nf_conntrack
+    local gigabytes limit address others='' rules kernel=/proc/sys/net/netfilter/nf_conntrack
     gigabytes=$((($(memory) + 500000000) / 1000000000))
     limit=$((5000 * (gigabytes > 1 ? gigabytes : 1)))
     while read -r address _; do
@@ -585,6 +595,7 @@ install_connection_limit() {
 configure_system() {
     local profile=/etc/apparmor.d/fusermount3 own=/etc/apparmor.d/local/fusermount3 rules
     # After an automatic update, needrestart would restart all nodes at about the same time.
+    # shellcheck disable=SC2016 # $nrconf is a variable of Perl
     [ -e /etc/needrestart/conf.d/litefs-site.conf ] ||
         write /etc/needrestart/conf.d/litefs-site.conf <<< '$nrconf{override_rc}{qr(^(litefs-site|caddy))} = 0;'
     # Since 25.04, Ubuntu lets fusermount3 mount only in a few directories.
@@ -725,6 +736,7 @@ send_certificate() {
 # receive_certificate < TAR. Caddy does not start with half a file, so each directory appears in one step.
 receive_certificate() {
     touch "$CONFIG/caddy_changed"
+    # shellcheck disable=SC2016 # the inner shell expands the variables
     as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; sync ./*/*/*
         for path in ./*/*; do
             mkdir -p "../certificates/${path%/*}"; rm -rf "../certificates/$path"; mv -T "$path" "../certificates/$path"
@@ -873,6 +885,7 @@ import_restored() {
 # export_databases ID FILE...: copies these databases with a release that can open the mount.
 export_databases() {
     local file
+    # shellcheck disable=SC2016 # the inner shell expands $0
     run "$1" sh -c 'rm -rf "$0" && mkdir -m 700 "$0"' "$STATE/exported"
     for file in "${@:2}"; do
         quietly run "$1" python manage.py litefs_export -- "$file" "$STATE/exported/$file"
@@ -920,6 +933,7 @@ bootstrap() {
 
 # move_data TARGET
 move_data() {
+    # shellcheck disable=SC2016 # the inner shell expands the variables
     [ ! -e "$STATE/litefs" ] || "$SITE/current/run" sh -c 'mkdir -p "${1%/*}" && mv -T "$0" "$1"' "$STATE/litefs" "$1"
     sync --file-system "$STATE"
 }
@@ -1056,6 +1070,7 @@ send_copies() {
 }
 
 # unpack ID < TAR
+# shellcheck disable=SC2016 # the inner shell expands $0
 unpack() { run "$1" sh -c 'rm -rf "$0" && mkdir "$0" && tar --extract --directory "$0"' "$STATE/imported"; }
 
 # import_directories ID < TAR
@@ -1079,6 +1094,7 @@ import_data() {
     local copy=$STATE/imported
     run "$1" rm -rf "$copy"
     if [ $# = 2 ]; then
+        # shellcheck disable=SC2016 # the inner shell expands $0
         run "$1" sh -c 'cat > "$0"' "$copy"
         quietly run "$1" python manage.py litefs_import --noinput -- "$2" "$copy"
     else
