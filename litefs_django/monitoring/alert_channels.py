@@ -25,9 +25,11 @@ _UNOWNED_DOMAIN = re.compile(r"[^.]*|.*\.(localhost|localdomain|local|invalid)|(
 _LOCAL_BACKENDS = tuple(f"django.core.mail.backends.{name}." for name in ("console", "dummy", "filebased", "locmem"))
 # Apprise passes plain text to these services unchanged, although they render Markdown.
 _MARKDOWN_SERVICES = ("Discord", "Mattermost")
+_MARKDOWN = re.compile(r"[\\*_~`|\[\]]")  # the characters that need a backslash there
 
 
 def default_site_name() -> str:
+    """Return the first domain in ALLOWED_HOSTS, or else the name of the project's package."""
     domains = (host.lstrip(".") for host in settings.ALLOWED_HOSTS if re.search(r"\w\.[A-Za-z]", host))
     return next(domains, str(settings.SETTINGS_MODULE or "Django").partition(".")[0])
 
@@ -68,7 +70,7 @@ def is_rejected_sender(sender: object) -> bool:
 
 
 def send_mail(subject: str, body: str) -> str:
-    """Return the error, or "" if the backend has accepted the message."""
+    """Mail the message to ADMINS. Return the error, or "" if the backend has accepted it."""
     if problem := mail_problem():
         return problem
     try:
@@ -100,18 +102,20 @@ def load_service(url: str) -> Any:
 
 
 def send_to_service(service: Any, subject: str, body: str) -> str:
-    """Return the error, or "" if the result of `load_service` has accepted the message. Call this `without_logging`."""
+    """Send the message to a result of `load_service`. Return the error, or "". Call this `without_logging`."""
     from apprise import NotifyFormat, OverflowMode
 
     if service is None:
         return "Apprise cannot use this URL"
     if service.overflow_mode == OverflowMode.UPSTREAM:  # the service would reject a long message
         service.overflow_mode = OverflowMode.TRUNCATE
-    texts = [_without_mentions(text) for text in (subject, body)]
+    subject = _without_mentions(subject)
+    body = _without_mentions(body)
     if str(service.service_name) in _MARKDOWN_SERVICES and service.resolve_format("text") == NotifyFormat.TEXT:
-        texts = [re.sub(r"[\\*_~`|\[\]]", r"\\\g<0>", text) for text in texts]
+        subject = _MARKDOWN.sub(r"\\\g<0>", subject)
+        body = _MARKDOWN.sub(r"\\\g<0>", body)
     # With `body_format`, Apprise escapes the text for services that expect HTML or Markdown.
-    if service.notify(title=texts[0], body=texts[1], body_format=NotifyFormat.TEXT):
+    if service.notify(title=subject, body=body, body_format=NotifyFormat.TEXT):
         return ""
     return f"the service ({service.service_name}) is unreachable, or has rejected the message"
 

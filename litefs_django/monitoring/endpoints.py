@@ -11,16 +11,10 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.utils.http import http_date
 
-from litefs_django import conf, node
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.config.directories import real_shared_path
-from litefs_django._litefs.config.own_litefs import is_own_litefs
+from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.install.extras import pip_command
-from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
-from litefs_django.monitoring.quick_readiness import find_readiness
+from litefs_django.monitoring import health_checks
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "serving": ("lag",), "liveness": ()}
@@ -28,7 +22,6 @@ _CHECK_PATHS = {f"/litefs/{name}" for name in _CHECKS}
 # HAProxy sends OPTIONS by default.
 _METHODS = ("GET", "HEAD", "OPTIONS")
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
-_DIRECTORY_TIMEOUT = 1.0  # seconds, as for LiteFS
 _LAG = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m)")
 
 # Proxies add one of these headers. The client's address is then that of the proxy.
@@ -41,7 +34,7 @@ class InvalidParameter(ValueError):
 
 
 def is_endpoint(path: str, settings: LiteFSSettings) -> bool:
-    """Return False for the project's own URLs. Without METRICS, /litefs/metrics is one of them."""
+    """Return True if this module serves the path. Without METRICS, /litefs/metrics belongs to the project."""
     path = path.removesuffix("/")
     return path in _CHECK_PATHS or (path == "/litefs/metrics" and settings.metrics is not None)
 
@@ -88,70 +81,17 @@ def _read_metrics(request: HttpRequest) -> HttpResponse:
 
 
 def _run_check(request: HttpRequest, name: str) -> HttpResponse:
-    """Raise InvalidParameter."""
+    """Respond with 200 if this node passes the check, otherwise with 503. Raise InvalidParameter."""
+    settings = conf.get_settings()
     max_lag = _read_lag(request, _CHECKS[name])
     if name == "serving":  # "readiness" for the public, without names or reasons
-        is_ready = _is_ready(max_lag)
+        is_ready = health_checks.is_ready(settings, max_lag)
         return JsonResponse({"serving": is_ready}, status=200 if is_ready else 503)
     if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240
-        return HttpResponse(status=200 if _is_ready(max_lag) else 503)
-    return _check_health(name, max_lag)
-
-
-def _is_ready(max_lag: float | None) -> bool:
-    settings = conf.get_settings()
-    is_ready = find_readiness(settings) if max_lag is None else None
-    if is_ready is None:
-        return _check_health("readiness", max_lag).status_code == 200
-    return is_ready and not _find_directory_fault(settings)
-
-
-def _find_directory_fault(settings: LiteFSSettings) -> str:
-    paths = [real_shared_path(path) for _, path in settings.shared_directories]
-    return shared_mounts.find_fault(paths, _DIRECTORY_TIMEOUT)
-
-
-def _check_health(check: str, max_lag: float | None) -> HttpResponse:
-    """Return 200 if this node passes the check, otherwise 503 with the reason."""
-    settings = conf.get_settings()
-    node_file = NodeFile(settings.run_path)
-    if is_supervisor_too_old(settings.run_path):
-        status = NodeStatus(name=settings.cluster.this_name)
-        reason = OLD_SUPERVISOR
-    elif check == "liveness" and is_own_litefs(settings):
-        status = node.status() or NodeStatus(name=settings.cluster.this_name)
-        reason = status.error
-    elif check == "liveness":
-        status = NodeStatus(name=settings.cluster.this_name)
-        reason = "litefs_run is not running." if node_file.generation() is None else ""
-    else:
-        found = node.status()
-        assert found is not None, "Django skips LiteFSMiddleware if LiteFS is disabled"
-        status = found
-        reason = found.error or _problem(check, found, max_lag)
-        if node_file.is_stopping():
-            reason = "This node is stopping."
-        elif not reason and not status.is_primary and node_file.is_stalled():
-            reason = "This node does not apply the primary's transactions."
-        elif check == "readiness" and settings.has_lease_process and not node_file.is_voting():
-            # If another node stopped now, there could be no majority.
-            reason = "This node has just started, and does not vote yet."
-        elif check == "readiness" and not reason:
-            reason = _find_directory_fault(settings)
+        return HttpResponse(status=200 if health_checks.is_ready(settings, max_lag) else 503)
+    status, reason = health_checks.run_check(settings, name, max_lag)
     content = {"node": status.name, "role": status.role, "primary": status.primary, "lag": status.lag, "reason": reason}
     return JsonResponse(content, status=503 if reason else 200)
-
-
-def _problem(check: str, status: NodeStatus, max_lag: float | None) -> str:
-    if check == "primary":
-        return "" if status.is_primary else "This node is a replica."
-    if status.is_primary:
-        return "This node is the primary." if check == "replica" else ""
-    if status.lag is None and (check == "replica" or max_lag is not None or not status.positions):
-        return "This node has not been in sync with a primary since its LiteFS started."
-    if max_lag is not None and status.lag is not None and status.lag > max_lag:
-        return f"This node lags {status.lag:.3f} s behind, more than {max_lag:g} s."
-    return ""
 
 
 def _read_lag(request: HttpRequest, allowed: tuple[str, ...]) -> float | None:
@@ -188,7 +128,7 @@ def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
     if settings.metrics.addresses is not None:
         is_allowed = any(address in network for network in settings.metrics.addresses)
     else:
-        is_allowed = address.is_loopback or address in (_parse_address(each.address) for each in settings.cluster.nodes)
+        is_allowed = address.is_loopback or address in (_parse_address(node.address) for node in settings.cluster.nodes)
     return "" if is_allowed else f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
 
 

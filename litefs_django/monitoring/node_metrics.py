@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.diagnosis.roles import distances, role_reasons
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.health.backup import BackupReport, backup_reports
+from litefs_django._litefs.health.backup import backup_reports
 from litefs_django._litefs.health.facts import Facts, gather_facts
 from litefs_django._litefs.health.in_sync import find_standbys, out_of_sync_times
 from litefs_django._litefs.health.judge import find_problems
@@ -38,12 +37,6 @@ _LOCK_TIMEOUT = 1.5  # seconds
 _API_TIMEOUT = 1.0
 # LiteFS also exports metrics of Go and its process, with the names of this process's.
 _LITEFS_METRIC = re.compile(rb"^(?:# (?:HELP|TYPE) )?litefs_.*\n", re.MULTILINE)
-
-_BACKUP_METRICS: tuple[tuple[str, str, Callable[[BackupReport], float]], ...] = (
-    ("behind_seconds", "Time since the backup last had all transactions.", lambda report: report.behind),
-    ("untested_seconds", "Time since the backup was last restored as a test.", lambda report: report.untested_for),
-    ("failing_seconds", "Time since the backup or its test began to fail.", lambda report: report.failing_for),
-)
 
 # Files whose values can be added up. Those of gauges cannot.
 _FILE = re.compile(r"(counter|histogram|summary)_([0-9]+)\.db")
@@ -104,8 +97,12 @@ class NodeCollector(Collector):
     def _collect_backup(self) -> Iterator[Metric]:
         own = [report for report in backup_reports(self._facts) if report.node == self._status.name]
         reports = {self._aliases.get(report.database, report.database): report for report in own}
-        for name, text, value in _BACKUP_METRICS:
-            yield _gauges(f"backup_{name}", text, "alias", {alias: value(each) for alias, each in reports.items()})
+        behind = {alias: report.behind for alias, report in reports.items()}
+        yield _gauges("backup_behind_seconds", "Time since the backup last had all transactions.", "alias", behind)
+        tested = {alias: report.untested_for for alias, report in reports.items()}
+        yield _gauges("backup_untested_seconds", "Time since the backup was last restored as a test.", "alias", tested)
+        failing = {alias: report.failing_for for alias, report in reports.items()}
+        yield _gauges("backup_failing_seconds", "Time since the backup or its test began to fail.", "alias", failing)
 
     def _collect_problems(self) -> Iterator[Metric]:
         problems = find_problems(self._facts)
@@ -129,13 +126,14 @@ class NodeCollector(Collector):
         text = "On the primary, 1 for the reason why a node has its role."
         family = GaugeMetricFamily("litefs_django_role_reason", text, labels=["node", "reason"])
         reasons = role_reasons(self._facts.own)
-        for each in self._settings.cluster.data_nodes:
-            if each.name in reasons:
-                family.add_metric([each.name, reasons[each.name].name.lower()], 1)
+        for member in self._settings.cluster.data_nodes:
+            if member.name in reasons:
+                family.add_metric([member.name, reasons[member.name].name.lower()], 1)
         yield family
 
 
 def _nearest_to_zero(least: float, most: float) -> float:
+    """Return the number between `least` and `most` that is nearest to zero."""
     return max(least, 0.0) + min(most, 0.0)
 
 
@@ -191,6 +189,7 @@ def _merge_ended(directory: Path) -> None:
 
 
 def _add_up(paths: list[Path], merged: Path) -> None:
+    """Write the sum of each value in these files to `merged`."""
     values: dict[str, float] = defaultdict(float)
     for path in paths:
         for key, value, *_ in MmapedDict.read_all_values_from_file(path):  # type: ignore[no-untyped-call]
@@ -210,5 +209,5 @@ def _has_ended(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except OSError as error:
-        return error.errno == errno.ESRCH
+        return isinstance(error, ProcessLookupError)
     return False

@@ -27,11 +27,7 @@ from litefs_django._litefs.config.directories import is_full
 from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.deploy_commands import (
-    LOGS,
-    RESTART,
-    with_command,
-)
+from litefs_django._litefs.health.deploy_commands import LOGS, RESTART, with_command
 from litefs_django._litefs.health.replication import connection_problems
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.peers import peers_from_settings
@@ -114,30 +110,27 @@ def _send(signal: Signal, status: NodeStatus, **arguments: Any) -> None:
         connections.close_all()
 
 
-def node_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Problem]:
+def node_problems(settings: LiteFSSettings, status: NodeStatus) -> Iterator[Problem]:
     """Yield the problems of this node that are visible without asking another node."""
     is_own = is_own_litefs(settings)
     if not is_own and NodeFile(settings.run_path).generation() is None:
-        fix = with_command("Restart it.", RESTART, node.name)
-        yield Rule.SUPERVISOR_DOWN.problem(f"{node.name}: litefs_run is not running.", node.name, fix)
-    if node.error:
-        fix = with_command(f"The log of {'LiteFS' if is_own else 'litefs_run'} contains the reason.", LOGS, node.name)
-        yield Rule.NODE_DOWN.problem(f"{node.name}: {node.error}", node.name, fix)
-    elif is_own and not node.is_primary:
-        yield from _own_replica_problems(settings, node)
-    elif not node.is_primary:
-        yield from connection_problems(settings, node.name, node.primary, node.lag)
-    if is_full(node.free_space):
-        yield Rule.DISK_FULL.problem(f"{node.name}: the disk is full.", node.name)
+        fix = with_command("Restart it.", RESTART, status.name)
+        yield Rule.SUPERVISOR_DOWN.problem(f"{status.name}: litefs_run is not running.", status.name, fix)
+    if status.error:
+        fix = with_command(f"The log of {'LiteFS' if is_own else 'litefs_run'} contains the reason.", LOGS, status.name)
+        yield Rule.NODE_DOWN.problem(f"{status.name}: {status.error}", status.name, fix)
+    elif is_own and not status.is_primary:
+        from litefs_django._litefs.health.own_node import replica_problems  # slow, and most servers do not need it
 
-
-def _own_replica_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Problem]:
-    from litefs_django._litefs.health.own_node import replica_problems  # slow, and most servers do not need it
-
-    return replica_problems(settings, node.primary, node.lag)
+        yield from replica_problems(settings, status.primary, status.lag)
+    elif not status.is_primary:
+        yield from connection_problems(settings, status.name, status.primary, status.lag)
+    if is_full(status.free_space):
+        yield Rule.DISK_FULL.problem(f"{status.name}: the disk is full.", status.name)
 
 
 def _run() -> None:
+    """Wait for the lock, and then send the signals for as long as this process lives."""
     global _is_running
     _is_running = True
     settings = conf.get_settings()

@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler
 
 import pytest
 
-from litefs_django.monitoring.quick_readiness import find_readiness
+from litefs_django.monitoring.health_checks import quick_readiness
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.local_server import LocalServer
@@ -86,7 +86,7 @@ def test_readiness_without_a_body(site: Cluster) -> None:
         return reply.status, reply.text
 
     replica = site.replica
-    assert [find_readiness(node.settings) for node in site.nodes] == [True] * 3, "None would need the whole check"
+    assert [quick_readiness(node.settings) for node in site.nodes] == [True] * 3, "None would need the whole check"
     assert ask() == (200, "")
     with replica.paused("litefs"):
         site.wait_for(lambda: ask() == (503, ""), "the check notices that LiteFS hangs")

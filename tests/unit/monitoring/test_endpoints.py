@@ -11,7 +11,8 @@ from django.test import RequestFactory
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django.monitoring.endpoints import _problem, access_problem, find_endpoint
+from litefs_django.monitoring.endpoints import access_problem, find_endpoint
+from litefs_django.monitoring.health_checks import _role_fault
 from tests.support.machine import SECRET
 from tests.unit.configuring import TWO_NODES, Configure
 
@@ -33,7 +34,7 @@ BEARER: dict[str, Any] = {"HTTP_AUTHORIZATION": f"Bearer {SECRET}"}
 )
 def test_without_a_primary(check: str, status: NodeStatus, max_lag: float | None, is_true: bool) -> None:
     """The node serves reads, so a load balancer may use it."""
-    assert bool(_problem(check, status, max_lag)) is not is_true
+    assert bool(_role_fault(check, status, max_lag)) is not is_true
 
 
 def test_metrics_are_optional(configure: Configure) -> None:
