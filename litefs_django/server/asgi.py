@@ -49,6 +49,8 @@ def _note_thread(**kwargs: object) -> None:
 
 
 class Worker(UvicornWorker):
+    """The worker class for ASGI."""
+
     wsgi: Callable[..., Any]
     _heartbeat: asyncio.Task[None] | None = None
 
@@ -179,6 +181,8 @@ def _with_header(scope: Message, name: bytes, value: str) -> Message:
 
 
 class _RequestBody:
+    """The part of a request's body that has not been received yet."""
+
     def __init__(self, receive: Receive, *, has_more: bool) -> None:
         self._receive = receive
         self.has_more = has_more

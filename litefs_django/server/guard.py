@@ -72,7 +72,7 @@ class Guard:
         self._watchdog.start()
 
     def open(self, head: Head) -> Ticket:
-        """Return a ticket, which the caller closes."""
+        """Find the request's view, and count the request in the gate. The caller must close the ticket there."""
         is_probe = self._settings is not None and is_endpoint(head.path, self._settings)
         # The gate does not limit the number of probes, so they must not upload anything.
         if is_probe and head.has_body:
@@ -94,7 +94,7 @@ class Guard:
         return ticket
 
     def new_upload(self, ticket: Ticket) -> Upload:
-        """Like the middleware, accept any small body, and any body of a view that only reads."""
+        """Return a store for the body. Like the middleware, it limits only large bodies of views that may write."""
         if self._settings is None or ticket.view.may_only_read:
             return Upload(inf)
         return Upload(max(self._settings.max_upload_size, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))
@@ -112,6 +112,7 @@ class Guard:
         return self._refusals.get(_variant(page, accept))
 
     def count(self, page: ErrorPage) -> None:
+        """Count a refusal in the metrics, the log and the watchdog."""
         if reason := _REASONS.get(page):
             metrics.increment(metrics.refused_requests, reason)
             with suppress(Exception):  # a log handler of the site, perhaps in the event loop

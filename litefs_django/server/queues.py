@@ -4,35 +4,28 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from math import inf
 
 from litefs_django.server.ticket import Ticket
 
 
+@dataclass(eq=False)
 class Queue:
-    """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe.
+    """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe."""
 
-    - `open`, `with_place`, `active`: numbers of its requests
-    - `long_computations`: those with a place that still computed after their first seconds, at the last review
-    - `busy_since`: the time since which the view has had more requests than it can start
-    - `cost`: the usual CPU time of a request, in seconds
-    - `duration`: the usual seconds until the response, while few requests are active
-    - `last_crowded`: the last time at which many were active
-    """
-
-    def __init__(self) -> None:
-        self.open = 0
-        self.with_place = 0
-        self.active = 0
-        self.long_computations = 0
-        self.busy_since = 0.0
-        self.cost = 0.0
-        self.duration = 0.0
-        self.last_crowded = -inf
-        self.last_refusal = -inf
-        # Each OrderedDict of tickets is an ordered set, with the oldest first.
-        self.waiting: OrderedDict[Ticket, None] = OrderedDict()
-        self._by_path: OrderedDict[str, OrderedDict[Ticket, None]] = OrderedDict()
+    open: int = 0  # requests; admission.py explains this state, and the next two
+    with_place: int = 0
+    active: int = 0
+    long_computations: int = 0  # requests with a place that still computed after their first seconds
+    busy_since: float = 0.0  # since then, the view has had more requests than it can start
+    cost: float = 0.0  # the usual CPU time of a request, in seconds
+    duration: float = 0.0  # the usual seconds until the response, while few requests are active
+    last_crowded: float = -inf  # the last time at which many requests were active
+    last_refusal: float = -inf
+    # Each OrderedDict of tickets is an ordered set, with the oldest first.
+    waiting: OrderedDict[Ticket, None] = field(default_factory=OrderedDict)
+    _by_path: OrderedDict[str, OrderedDict[Ticket, None]] = field(default_factory=OrderedDict)
 
     def add(self, ticket: Ticket) -> None:
         self.waiting[ticket] = None

@@ -1,4 +1,4 @@
-"""The parts of a request that decide how it waits."""
+"""Reads the head of a request before gunicorn does, to decide how the request waits."""
 
 from __future__ import annotations
 
@@ -27,6 +27,19 @@ class Head(NamedTuple):
     accept: str = ""
 
 
+def parse_head(head: bytes) -> tuple[str, dict[str, str]]:
+    """Return the first line of a request or a response, and its headers by their names in lower case.
+
+    This validates nothing. Of several headers with the same name, the last one counts.
+    """
+    first_line, *lines = head.decode("latin-1").split("\r\n")
+    headers = {}
+    for line in lines:
+        name, _, value = line.partition(":")
+        headers[name.strip().lower()] = value.strip()
+    return first_line, headers
+
+
 def peek(connection: socket.socket) -> Head | None:
     """Return the head if a whole, plain request has arrived. It stays in the socket, and gunicorn validates it.
 
@@ -39,14 +52,10 @@ def peek(connection: socket.socket) -> Head | None:
     if not data:
         raise EOFError
     head, empty_line, body = data.partition(b"\r\n\r\n")
-    first_line, *lines = head.decode("latin-1").split("\r\n")
+    first_line, headers = parse_head(head)
     match = _REQUEST_LINE.fullmatch(first_line)
     if not empty_line or match is None:
         return None
-    headers = {}
-    for line in lines:
-        name, _, value = line.partition(":")
-        headers[name.strip().lower()] = value.strip()
     has_whole_body = headers.get("content-length", "0") == str(len(body))
     if not has_whole_body or not _SPECIAL_HEADERS.isdisjoint(headers):
         return None

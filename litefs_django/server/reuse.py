@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Any
 
 from litefs_django._litefs.system.threads import Loop
-from litefs_django.server.accepted_socket import AcceptedSocket
 
 # Caddy sends both headers, so any other server closes the connection.
 _OFFER = ("CONNECTION", "litefs-reuse")
@@ -27,13 +26,22 @@ _INTERVAL = 0.1  # seconds between two searches for blocked connections
 _IDLE_INTERVAL = 3600.0  # the same without requests; the next request wakes the loop
 
 
-class ReusableSocket(AcceptedSocket):
+class ReusableSocket(socket.socket):
     """An accepted connection, which can send the first byte of a response before gunicorn does."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.accepted_at = time.monotonic()
         self._has_sent_first_byte = False
+
+    def setblocking(self, flag: bool, /) -> None:
+        self.settimeout(None if flag else 0.0)
+
+    def settimeout(self, value: float | None, /) -> None:
+        # gunicorn sets the same timeout several times for each request. Each system call gives up the GIL, and a busy
+        # worker is slow to get it back.
+        if value != self.gettimeout():
+            super().settimeout(value)
 
     def send_first_byte(self) -> None:
         self.send(_FIRST_BYTE)
@@ -47,6 +55,7 @@ class ReusableSocket(AcceptedSocket):
 
 
 def is_offered(headers: list[tuple[str, str]]) -> bool:
+    """Return True if Caddy offers to reuse the connection of a request with these headers."""
     return _OFFER in headers and _CLOSE in headers
 
 
@@ -65,7 +74,10 @@ class Reuse:
         self._loop = Loop("reuse", self._close_blocked, _IDLE_INTERVAL).start()
 
     def answer(self, connection: ReusableSocket, headers: list[tuple[str, str]], respond: Callable[[], bool]) -> bool:
-        """Call `respond`, which obeys `headers`. Like it, return True if the connection stays open."""
+        """Send the first byte, and call `respond`. Return True if the connection stays open.
+
+        `respond` is gunicorn's handler. It keeps the connection only if "Connection: close" is removed from `headers`.
+        """
         connection.send_first_byte()
         headers.remove(_OFFER)
         now = time.monotonic()

@@ -61,16 +61,16 @@ def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:
 
     Unlike resolve(), call no path converter, and skip patterns and resolvers that compute their URLs.
     """
-    for each in patterns:
-        if type(each.pattern) not in (LocalePrefixPattern, RegexPattern, RoutePattern):
+    for entry in patterns:
+        if type(entry.pattern) not in (LocalePrefixPattern, RegexPattern, RoutePattern):
             continue
-        match = each.pattern.regex.search(path)
+        match = entry.pattern.regex.search(path)
         if match is None:
             continue
-        route = "" if isinstance(each.pattern, LocalePrefixPattern) else str(each.pattern).removeprefix("^")
-        if not isinstance(each, URLResolver):
-            return route, each
-        if found := _match(_loaded_patterns(each), path[match.end() :]):
+        route = "" if isinstance(entry.pattern, LocalePrefixPattern) else str(entry.pattern).removeprefix("^")
+        if not isinstance(entry, URLResolver):
+            return route, entry
+        if found := _match(_loaded_patterns(entry), path[match.end() :]):
             inner_route, pattern = found
             return route + inner_route, pattern
     return None

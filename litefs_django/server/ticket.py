@@ -20,33 +20,21 @@ def _ignore(may_run: bool) -> None:
 
 @dataclass(eq=False, slots=True)
 class Ticket:
-    """A request, from its head to the end of its response. Times are those of time.monotonic().
-
-    - `waited_before`: the seconds that a forwarded request has waited on the first node
-    - `held_until`: the later deadline of a request that has waited for the start of this process
-    - `arrived`: the time at which the whole request was there, and began to wait
-    - `began`: 0 until the request may run
-    - `decide`: starts or refuses the request (`Gate.enqueue`)
-    - `may_run_alone`: True if other requests may wait for it (`pace.py`)
-    - `is_timed`: True if its CPU time counts for the cost of its view
-    - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
-    - `is_download`: True once the response is larger than the socket's buffer
-    - `has_left`: returns True if the visitor has disconnected
-    """
+    """A request, from its head to the end of its response. Times are those of time.monotonic()."""
 
     view: View
     path: str
-    waited_before: float = 0.0
-    held_until: float = 0.0
-    arrived: float = 0.0
-    began: float = 0.0
+    waited_before: float = 0.0  # the seconds that a forwarded request has waited on the first node
+    held_until: float = 0.0  # the later deadline of a request that has waited for the start of this process
+    arrived: float = 0.0  # the time at which the whole request was there, and began to wait
+    began: float = 0.0  # 0 until the request may run
     has_place: bool = False
-    may_run_alone: bool = False
-    is_timed: bool = True
-    is_upgrade: bool = False
-    is_download: bool = False
-    decide: Callable[[bool], object] = _ignore
-    has_left: Callable[[], bool] = _never
+    may_run_alone: bool = False  # other requests may wait for it (pace.py)
+    is_timed: bool = True  # its CPU time counts for the cost of its view
+    is_upgrade: bool = False  # the site may take over the connection, as for a WebSocket under WSGI
+    is_download: bool = False  # the response is larger than the socket's buffer
+    decide: Callable[[bool], object] = _ignore  # starts or refuses the request (`Gate.enqueue`)
+    has_left: Callable[[], bool] = _never  # returns True if the visitor has disconnected
     _clock: int | None = None
     _clock_at_start: float = 0.0
     _load: float | None = None

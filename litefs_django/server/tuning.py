@@ -17,6 +17,8 @@ _M_MMAP_THRESHOLD = -3
 
 
 class Tuning:
+    """Makes and reverts the changes. The watchdog calls both methods at each check."""
+
     def __init__(self) -> None:
         self._usual_interval: float | None = None  # while the short one is set
         self._saves_memory = False

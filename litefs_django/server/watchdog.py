@@ -50,11 +50,11 @@ _Ages = dict[Ticket, float]
 
 
 class Watchdog:
-    """`is_stuck` is True while requests of several views hang, and none completes. The guard increments `refused`."""
+    """Checks the running requests of one worker once a second, in its own thread."""
 
     def __init__(self, gate: Gate, worker: Any, settings: LiteFSSettings | None) -> None:
-        self.is_stuck = False
-        self.refused = 0
+        self.is_stuck = False  # requests of several views hang, and none completes
+        self.refused = 0  # the guard counts the refusals of an overload here
         self._gate = gate
         self._worker = worker
         self._settings = settings
@@ -122,7 +122,7 @@ class Watchdog:
         refused = self.refused - refused_before
         if not refused or self._settings is None or self._checks % _REPORT_EVERY != 0:
             return
-        seconds = sum((each for _, each in self._history), Counter[str]())
+        seconds = sum((used for _, used in self._history), Counter[str]())
         for ticket, age in ages.items():
             seconds.update({ticket.view.name: min(age, _MEMORY * _INTERVAL)})
         slow_views = Counter(ticket.view.name for ticket in _older_than(SLOW, ages))
@@ -170,7 +170,7 @@ def _older_than(seconds: float, ages: _Ages) -> list[Ticket]:
 
 
 def _owes_response(ticket: Ticket) -> bool:
-    """Return False for a stream, an async view, and an upgraded connection."""
+    """Return True if the request must end soon. A stream, an async view or an upgraded connection need not."""
     return ticket.has_place and not ticket.is_upgrade
 
 

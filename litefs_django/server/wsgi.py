@@ -15,7 +15,6 @@ from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from gunicorn.workers import gthread
 
-from litefs_django.server.first_bytes import FirstBytes
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard
 from litefs_django.server.reuse import ReusableSocket, Reuse, is_offered
 from litefs_django.server.wsgi_scheduler import Scheduler
@@ -45,7 +44,7 @@ class Worker(gthread.ThreadWorker):
         self._gate = guard.gate
         # gunicorn before 27 may send a body after a 204, or leave open connections unanswered while it stops.
         self._reuse = Reuse(may_keep=gunicorn.version_info >= (27,))
-        self.tpool = Scheduler(self.wsgi, guard, FirstBytes(lambda: not self.alive))
+        self.tpool = Scheduler(self.wsgi, guard, is_stopping=lambda: not self.alive)
         self.wsgi = self.tpool.application
         super().run()
 
@@ -53,6 +52,7 @@ class Worker(gthread.ThreadWorker):
         return bool(self.alive and self.nr_conns < self.worker_connections)
 
     def handle(self, connection: Any) -> Any:
+        """Limit the time for sending to a visitor, and let gunicorn read and answer one request."""
         # The timeout is set once for each connection. A new one has no parser yet, except in gunicorn before 24.
         may_be_new = connection.parser is None or gunicorn.version_info < (24,)
         if may_be_new:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import select
 import socket
+import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from itertools import takewhile
+from typing import Any, NamedTuple
 
 from django.utils.http import http_date
 
+from litefs_django._litefs.system.threads import Loop
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
-from litefs_django.server.first_bytes import FirstBytes
 from litefs_django.server.guard import Guard, Refusal, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
@@ -21,6 +25,9 @@ from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
+# Seconds, after which gunicorn's own limit for a silent connection begins.
+_PATIENCE = 30.0
+_PATIENCE_AT_STOP = 1.0
 
 
 class Scheduler(Executor):
@@ -29,11 +36,11 @@ class Scheduler(Executor):
     A request that has arrived as a whole waits in its queue without a thread. Any other gets a thread to receive it.
     """
 
-    def __init__(self, site: Callable[..., Any], guard: Guard, first_bytes: FirstBytes) -> None:
+    def __init__(self, site: Callable[..., Any], guard: Guard, is_stopping: Callable[[], bool]) -> None:
         self._guard = guard
         self._site_threads = ThreadPool(max_idle=2 * guard.gate.threads)
         self._other_threads = ThreadPool(max_idle=guard.gate.threads)
-        self._first_bytes = first_bytes
+        self._first_bytes = _FirstBytes(is_stopping)
         self.application = Application(site, guard, self._site_threads)
 
     def submit(self, handle: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -106,6 +113,47 @@ class Scheduler(Executor):
         if self.application.decided.get(job.socket) is ticket:
             del self.application.decided[job.socket]
         self._guard.gate.close(ticket)
+
+
+class _Silent(NamedTuple):
+    since: float
+    proceed: Callable[[], None]
+
+
+class _FirstBytes:
+    """Waits for the first bytes of any number of connections, in one thread.
+
+    A busy client connects long before it sends, and Caddy keeps some connections for later.
+    """
+
+    def __init__(self, is_stopping: Callable[[], bool]) -> None:
+        self._is_stopping = is_stopping
+        self._poll = select.epoll()
+        self._lock = threading.Lock()
+        self._silent: dict[int, _Silent] = {}  # by descriptor, oldest first
+        Loop("first-bytes", self._wait, 0).start()
+
+    def wait_for(self, connection: socket.socket, proceed: Callable[[], None]) -> None:
+        """Call `proceed` once the connection is readable, or has been silent for too long. It must not block."""
+        with self._lock:
+            self._poll.register(connection, select.EPOLLIN)
+            self._silent[connection.fileno()] = _Silent(time.monotonic(), proceed)
+
+    def _wait(self) -> None:
+        for descriptor, _ in self._poll.poll(_PATIENCE_AT_STOP):
+            self._proceed(descriptor)
+        patience = _PATIENCE_AT_STOP if self._is_stopping() else _PATIENCE
+        limit = time.monotonic() - patience
+        with self._lock:
+            expired = list(takewhile(lambda descriptor: self._silent[descriptor].since < limit, self._silent))
+        for descriptor in expired:
+            self._proceed(descriptor)
+
+    def _proceed(self, descriptor: int) -> None:
+        self._poll.unregister(descriptor)
+        with self._lock:
+            silent = self._silent.pop(descriptor)
+        silent.proceed()
 
 
 class _Job:
