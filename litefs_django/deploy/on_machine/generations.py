@@ -1,4 +1,7 @@
-"""The generations of this machine and of the others (../DESIGN.md, "Rules")."""
+"""Asks the other machines for their generations, so that this one notices a deploy that it has missed.
+
+A generation is a number that grows with each switch to a release (../DESIGN.md, "Terms").
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from http.client import HTTPException
-from pathlib import Path
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
@@ -14,29 +16,18 @@ from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.threads import Loop, call_for_each
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.machine_files import read_number
 
 _INTERVAL = 1.0  # seconds
 _TIMEOUT = 1.0
 
 
-def read_text(path: Path) -> str:
-    """Return the file's stripped text, or "" if it is missing."""
-    try:
-        return path.read_text().strip()
-    except FileNotFoundError:
-        return ""
-
-
-def read_number(path: Path) -> int:
-    return int(read_text(path) or 0)
-
-
 class Peers:
-    """Asks the other machines for the newest generation. `is_known` is False until an answer can be trusted."""
+    """Follows the other machines in background threads, which call `on_change` when a public attribute changes."""
 
     def __init__(self, config: SupervisorConfig, on_change: Callable[[], None]) -> None:
-        self.newest = read_number(layout.NEWEST_GENERATION)
-        self.is_known = not config.others
+        self.newest = read_number(layout.NEWEST_GENERATION)  # the highest that any machine has reported
+        self.is_known = not config.others  # False until a server may start on the basis of `newest`
         self._config = config
         self._on_change = on_change
         self._machines = {
@@ -61,11 +52,12 @@ class Peers:
             self._on_change()
 
     def follow(self, name: str) -> None:
+        """Ask one machine again. Until `is_known`, `ask_all` does the asking."""
         if self.is_known:
             self._ask(name)
 
     def _ask(self, name: str) -> bool:
-        """Update `newest`. Return False without an answer."""
+        """Ask one machine, and raise `newest` to its generation. Return False without an answer."""
         try:
             answer = self._machines[name].ask("generation", _TIMEOUT)
             # Caddy answers with a 404 until the machine has published its first generation.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import sqlite3
 import tempfile
@@ -21,6 +20,7 @@ from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
 from litefs_django.db.handed_out.carrying import carry_ids_over
 from litefs_django.deploy import layout
+from litefs_django.deploy.as_root.worker_check import read_process
 from litefs_django.deploy.on_machine import copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
@@ -36,7 +36,6 @@ _SAMPLES = 2000  # requests, to measure their time
 _STARTS = 6
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 _FEW_PAGES = 100  # a larger commit does more than record a migration
-_STARTTIME_INDEX = 19  # among the fields of /proc/PID/stat after the program's name (proc(5))
 _SCHEMA = "SELECT sql FROM sqlite_master"
 
 
@@ -150,6 +149,11 @@ def _copy_restored() -> None:
             carry_ids_over(cursor, _DIRECTORY / name)
 
 
+def _age() -> float:
+    """Return the seconds since this process began. On a busy machine, that is much more than its processor time."""
+    return read_process(Path("/proc/self")).age
+
+
 def _pending_by_alias() -> dict[str, list[Migration]]:
     """Return the unapplied migrations of each database that has any."""
     pending = {}
@@ -193,14 +197,6 @@ def _estimate(
         # The transaction files get all pages, and the WAL grows to the largest commit.
         "space": size + (pages + largest_commit) * page_size,
     }
-
-
-def _age() -> float:
-    """Return the seconds since this process began. On a busy machine, that is much more than its processor time."""
-    # The program's name is in parentheses, and may contain spaces.
-    _, _, fields = Path("/proc/self/stat").read_bytes().rpartition(b")")
-    ticks = int(fields.split()[_STARTTIME_INDEX])
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
 
 class _Changes(NamedTuple):

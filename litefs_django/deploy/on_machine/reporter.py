@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
@@ -17,12 +16,13 @@ from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import Loop, failing_loops
 from litefs_django.deploy import layout
+from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.on_machine import scheduled
 from litefs_django.deploy.on_machine.caddy_check import CaddyCheck
 from litefs_django.deploy.on_machine.dns_link import DnsLink
-from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
-from litefs_django.deploy.on_machine.workers import exiting_workers
+from litefs_django.deploy.on_machine.generations import Peers
+from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text
 
 _INTERVAL = 2.0  # seconds
 _PEER_INTERVAL = 15.0
@@ -49,8 +49,8 @@ class Reporter:
         self._caddy = CaddyCheck(config.name)
         self._dns = DnsLink(config)
         self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
-        self._paused_until = 0.0
-        self._sent: dict[str, object] = {}
+        self._paused_until = 0.0  # while requests wait for a migration, the time at which the first ones give up
+        self._sent: dict[str, object] = {}  # the last report of each source
         self._loops = [
             Loop("server-report", self.report_server, _INTERVAL),
             Loop("jobs-report", self.report_jobs, _INTERVAL),
@@ -76,6 +76,7 @@ class Reporter:
             loop.wake()
 
     def report_server(self) -> None:
+        """Report the server's state, failing threads, and an unfinished command of litefs_deploy."""
         state, release, is_held = self._server
         node = self._config.name
         # All machines wait at once. A balancer that skipped them would fail the requests.
@@ -105,16 +106,18 @@ class Reporter:
             yield as_unfinished(intent.action, intent.values)
 
     def report_jobs(self) -> None:
+        """Report the scheduled commands that have failed or hang, and the workers that keep exiting."""
         node = self._config.name
-        commands = _read_manifest().get("schedule", {})
+        commands = read_manifest(layout.CURRENT).get("schedule", {})
         runs = list(scheduled.last_runs(commands))
         problems = [run.as_problem(commands[run.unit], node) for run in runs if run.failure]
         problems.extend(scheduled.overdue_runs(commands, node))
-        problems.extend(exiting_workers(layout.CURRENT.resolve(), node))
+        for fault in worker_check.read_exiting_workers(layout.EXITING_WORKERS, layout.CURRENT.resolve()):
+            problems.append(Rule.WORKER_EXITS.problem(fault, node, worker_check.FIX))
         self._send("jobs", problems, scheduled_runs={run.unit: run.ended for run in runs})
 
     def report_caddy(self) -> None:
-        manifest = _read_manifest()
+        manifest = read_manifest(layout.CURRENT)
         domains = [manifest["domain"], *manifest.get("other_domains", ())]
         self._send("caddy", self._caddy.problems(domains))
 
@@ -124,7 +127,7 @@ class Reporter:
     def ask_for_later_runs(self) -> None:
         """Forget the failure of a scheduled command if another machine has run that command since."""
         for name in self._config.others:
-            units = _read_manifest().get("schedule", ())
+            units = read_manifest(layout.CURRENT).get("schedule", ())
             if any(run.failure for run in scheduled.last_runs(units)):
                 status = ask_status(self._config.peers, name, _TIMEOUT)
                 scheduled.forget_runs_before(status.scheduled_runs)
@@ -141,8 +144,3 @@ class Reporter:
         except SupervisorError:
             return
         self._sent[source] = report
-
-
-def _read_manifest() -> dict[str, Any]:
-    """Return the current release's fields. Another version may have written them."""
-    return dict(json.loads((layout.CURRENT / "release.json").read_bytes()))

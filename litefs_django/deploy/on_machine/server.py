@@ -12,7 +12,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -23,12 +22,12 @@ from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
-from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
+from litefs_django.deploy.on_machine.generations import Peers
+from litefs_django.deploy.on_machine.machine_files import read_number, read_text, without_site_variables
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.status_socket import serve_status
-from litefs_django.deploy.on_machine.variables import without_site_variables
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 
 logger = logging.getLogger(__name__)
@@ -77,9 +76,9 @@ class ServerRunner:
         room: WaitingRoom,
         second_socket: socket.socket,
         changes: Changes,
-        mount_shared: Callable[[Path], None] = lambda release: None,
+        run_path: Path,
     ) -> None:
-        self._mount_shared = mount_shared
+        self._run_path = run_path
         self._changes = changes
         self._reporter = reporter
         self._room = room
@@ -198,7 +197,7 @@ class ServerRunner:
             return True
         self._write_state("starting")
         try:
-            self._mount_shared(self._order.release)
+            mount_shared(self._order.release, self._run_path)
         except (OSError, SupervisorError) as error:
             logger.error("cannot mount the shared directories: %s", error)
             return False
@@ -345,8 +344,7 @@ def main() -> None:
     peers = Peers(config, changes.wake)
     reporter = Reporter(config, peers)
     room = WaitingRoom(socket.socket(fileno=_SOCKET), layout.SERVER_SOCKET)
-    mount = partial(mount_shared, run_path=config.run_path)
-    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes, mount)
+    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes, config.run_path)
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     peers.start()

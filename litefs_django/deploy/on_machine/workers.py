@@ -13,56 +13,63 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
-from litefs_django.deploy.as_root.worker_check import FIX, HISTORY, Exit, judge
 from litefs_django.deploy.on_machine.changes import Changes
-from litefs_django.deploy.on_machine.variables import without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_manifest, read_text, without_site_variables
 
-_RESTART_DELAY = 2.0  # seconds
+# Seconds.
+_RESTART_DELAY = 2.0
 _STOP_TIMEOUT = 30.0  # at a deploy; at a change of the primary, litefs_run has its own
+_HISTORY = 600.0  # in which exits are counted
+_RECOVERED = 120.0  # without an exit, after which a worker is healthy again
+
+_MAX_FAILURES = 2
+_MAX_EXITS = 5  # some workers exit with 0 after a number of tasks
+
+
+class _Exit(NamedTuple):
+    code: int
+    time: float
 
 
 class Exits:
-    """The recent exits of a release's workers. The supervisor does not see them, so server.py reports them."""
+    """Finds the workers of a release that keep exiting, and lists them in a file.
+
+    The supervisor does not see these exits. So reporter.py and as_root/worker_check.py read that file.
+    """
 
     def __init__(self, release: Path) -> None:
         self._release = release
-        self._recent: list[Exit] = []
+        self._recent: dict[str, list[_Exit]] = {}  # by command
+        self._faults: dict[str, tuple[str, float]] = {}  # the message, and the time at which it expires
 
     def record(self, command: str, code: int) -> None:
-        # worker_check.py reads this line from the journal, also in later versions.
+        # Do not change this line: the worker_check.py of earlier releases looks for it in the journal.
         print(f"{command} exited with {code}", flush=True)  # noqa: T201
         now = time.monotonic()
-        self._recent = [recent for recent in self._recent if now - recent.time < 2 * HISTORY]
-        self._recent.append(Exit(command, code, now))
-        # Each fault includes the time of its end, so it also expires if this process is killed.
-        if faults := judge(self._recent):
+        recent = [earlier for earlier in self._recent.get(command, ()) if now - earlier.time < _HISTORY]
+        recent.append(_Exit(code, now))
+        self._recent[command] = recent
+        failures = sum(ended.code != 0 for ended in recent)
+        if failures >= _MAX_FAILURES or len(recent) >= _MAX_EXITS:
+            # The readers check the time, so a fault also expires if this process is killed.
+            self._faults[command] = (f'The worker "{command}" keeps exiting (code {code}).', now + _RECOVERED)
             # The workers must restart, even if the report cannot be written.
             with suppress(OSError):
-                write_atomically(layout.EXITING_WORKERS, json.dumps({self._release.name: faults}))
-
-
-def exiting_workers(release: Path, node: str) -> list[Problem]:
-    """Return the faults that `Exits` has recorded for this release, unless they have expired."""
-    try:
-        faults_by_release = json.loads(layout.EXITING_WORKERS.read_bytes())
-    except FileNotFoundError:
-        return []
-    faults = faults_by_release.get(release.name, ())
-    return [Rule.WORKER_EXITS.problem(fault, node, FIX) for fault, end in faults if time.monotonic() < end]
+                write_atomically(layout.EXITING_WORKERS, json.dumps({self._release.name: list(self._faults.values())}))
 
 
 def served_release() -> Path | None:
     """Return the server's release, or None while no worker may run."""
-    try:
-        state, release, *_ = layout.SERVER_STATUS.read_text().split()
-    except FileNotFoundError:
+    status = read_text(layout.SERVER_STATUS)
+    if not status:
         return None
+    state, release, *_ = status.split()
     if state != "serving" or exists(layout.HOLD_WORKERS):
         return None
     return layout.CURRENT.with_name("releases") / release
@@ -70,8 +77,8 @@ def served_release() -> Path | None:
 
 def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
     """Keep the workers running until `stop` is set or the release changes. Return when they have ended."""
-    commands = json.loads((release / "release.json").read_text("utf-8"))["workers"]
-    processes: dict[int, subprocess.Popen[bytes]] = {}
+    commands = read_manifest(release)["workers"]
+    processes: dict[int, subprocess.Popen[bytes]] = {}  # by the number of their command
     next_start = dict.fromkeys(range(len(commands)), 0.0)
     exits = Exits(release)
     # Tasks that the last stop has interrupted must not count as crashes.
@@ -86,6 +93,7 @@ def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
             if number not in processes and time.monotonic() >= next_start[number]:
                 # They inherit the lock with which litefs_run keeps them from running on two nodes.
                 processes[number] = subprocess.Popen([release / "run", *command], close_fds=False, env=environment)
+        # An exit or a signal ends this wait, too.
         starts = [start for number, start in next_start.items() if number not in processes]
         changes.wait(min(starts, default=math.inf) - time.monotonic())
     layout.EXITING_WORKERS.unlink(missing_ok=True)

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from litefs_django._litefs.peers.control import ControlServer
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django.deploy import layout
+from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.on_machine import scheduled, server, workers
 from litefs_django.deploy.on_machine.reporter import Reporter
 from tests.support.local_server import LocalServer
@@ -86,7 +87,7 @@ def test_unfinished(reporter: Reporter, reports: Reports, fields: dict[str, obje
 def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mocks stand in for the processes: the migrations fail once, and then the server dies once."""
     layout.GENERATION.write_text("1")
-    runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock()), []
+    runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock(), Mock()), []
 
     def migrate() -> bool:
         reporter.report_server()
@@ -143,13 +144,14 @@ def test_a_run_that_hangs(reporter: Reporter, reports: Reports, when: str, minut
 
 def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     exits, clock = workers.Exits(layout.CURRENT), Mock()
-    monkeypatch.setattr(workers, "time", clock)
+    for module in (workers, worker_check):
+        monkeypatch.setattr(module, "time", clock)
     for now, command, fails in ((0, "a", 0), (1, "b", 0), (700, "a", 0), (702, "a", 1), (800, "b", 1), (830, "c", 0)):
         clock.monotonic.return_value = now
         exits.record(command, 1)
         reporter.report_jobs()
         assert ids(reports) == (["worker-exits"] if fails else [])
-        assert not workers.exiting_workers(Path("next"), "web1")
+        assert not worker_check.read_exiting_workers(layout.EXITING_WORKERS, Path("next"))
 
 
 def serve_tls(context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch) -> LocalServer:
@@ -225,7 +227,7 @@ def test_a_migrated_replica_skips_litefs_migrate(
 ) -> None:
     layout.GENERATION.write_text("2")
     layout.MIGRATED.write_text(marker)
-    runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock())
+    runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock(), Mock())
     popen = Mock(return_value=Mock(returncode=0))
     monkeypatch.setattr("subprocess.Popen", popen)
     monkeypatch.setattr(runner, "has_server", lambda: has_server)
