@@ -1,20 +1,27 @@
-"""Accepts the requests of a machine during a hold: a reader answers those that it can, and the others wait here."""
+"""Accepts the requests of a machine while a deploy has stopped its server (../DESIGN.md, "A hold").
+
+A *reader*, which is a server that cannot write, answers the requests that only read. The others wait here, until the
+next server runs or their time is up. The room passes bytes between Unix sockets, and parses only the heads.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Coroutine
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.forwarding import holds
 from litefs_django.forwarding.signing import HOP
+from litefs_django.server.request_head import parse_head
 
 _MAX_WAITING = 1000  # requests
 _MAX_BODY = 64 * 1024  # bytes; a larger request counts as a write, and its body stays in the socket
@@ -24,9 +31,8 @@ _LINGER = 5.0  # seconds for Caddy to read a refusal while it still sends the bo
 _LAST_RESPONSES = 2.0  # seconds that `close` waits for them
 _VISITOR_CHECK_INTERVAL = 1.0  # seconds until a waiting request notices that its visitor has left
 _END_OF_HEAD = b"\r\n\r\n"
-_MUST_WAIT_HEADER = f"\r\n{MUST_WAIT}:".lower().encode()
-_HOP_HEADER = HOP.lower().encode()
-_STREAMING_HEADERS = {b"transfer-encoding", b"upgrade", b"expect"}  # such a request cannot be read in advance
+_CONNECTION_HEADER = re.compile(rb"\r\nconnection:[^\r]*", re.IGNORECASE)
+_STREAMING_HEADERS = {"transfer-encoding", "upgrade", "expect"}  # such a request cannot be read in advance
 _REFUSAL = (
     f"HTTP/1.1 503 Service Unavailable\r\nRetry-After: {RETRY_AFTER}\r\nCache-Control: no-store\r\n"
     f"Content-Type: text/plain\r\nContent-Length: {len(NOT_SAVED)}\r\nConnection: close\r\n\r\n"
@@ -36,78 +42,67 @@ _BROKEN = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 @dataclass
 class _Request:
-    """A request from Caddy. `start` is what was read of it. If that `is_whole`, it can be sent more than once.
-
-    `hop` is the signature of the node that has forwarded it, or "".
-    """
+    """A request, and the connection from Caddy on which it has arrived."""
 
     source: asyncio.StreamReader
     target: asyncio.StreamWriter
-    start: bytes
-    is_whole: bool
-    hop: str
-    refusal: bytes = _REFUSAL
+    start: bytes  # what was read of it
+    is_whole: bool  # `start` is all of it, so it can be sent more than once
+    hop: str  # the signature of the node that has forwarded it, if any
+    refusal: bytes = _REFUSAL  # the response if no server comes
 
 
 class WaitingRoom:
-    """Takes connections from `listener`, and later passes them to the socket `server`. It has its own thread.
+    """Takes connections from `listener`, and later passes them to the socket `server`.
 
-    `reader` is the socket of a server that cannot write, or None. `waiting` is a number of requests.
+    The room has its own thread with an event loop. Another thread calls the public methods, which wait for that loop.
     """
 
     def __init__(self, listener: socket.socket, server: Path) -> None:
-        self.reader: Path | None = None
+        self.reader: Path | None = None  # the reader's socket, which server.py sets
         self._listener = listener
         self._server = server
         self._loop = asyncio.new_event_loop()
         self._has_server: asyncio.Future[bool] | None = None  # gets its result in `release`
         self._visits: set[asyncio.Task[None]] = set()
-        self.waiting = 0
+        self.waiting = 0  # requests
         listener.setblocking(False)
         self._thread = threading.Thread(target=self._loop.run_forever, name="waiting-room", daemon=True)
         self._thread.start()
 
     def open(self) -> None:
         """Begin to accept connections."""
-
-        def open_in_loop() -> None:
-            if self._has_server is None:
-                self._has_server = self._loop.create_future()
-            self._loop.add_reader(self._listener, self._accept, self._has_server)
-
-        self._call(open_in_loop)
+        self._run(self._open())
 
     def release(self, *, has_server: bool) -> None:
         """Stop accepting connections. Pass the waiting requests to the server, or refuse them."""
-
-        def release_in_loop() -> None:
-            if self._has_server is not None:
-                self._loop.remove_reader(self._listener)
-                self._has_server.set_result(has_server)
-                self._has_server = None
-
-        self._call(release_in_loop)
+        self._run(self._release(has_server=has_server))
 
     def close(self) -> None:
-        """Give the last responses a moment, and end the thread."""
-
-        async def finish() -> None:
-            if self._visits:
-                await asyncio.wait(self._visits, timeout=_LAST_RESPONSES)
-
+        """Refuse the waiting requests, give the last responses a moment, and end the thread."""
         self.release(has_server=False)
-        asyncio.run_coroutine_threadsafe(finish(), self._loop).result()
+        self._run(self._finish_visits())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    def _call(self, function: Callable[[], None]) -> None:
-        """Run a function in the room's thread, and wait for it."""
+    def _run(self, step: Coroutine[Any, Any, None]) -> None:
+        asyncio.run_coroutine_threadsafe(step, self._loop).result()
 
-        async def call() -> None:
-            function()
+    async def _open(self) -> None:
+        if self._has_server is None:
+            self._has_server = self._loop.create_future()
+        self._loop.add_reader(self._listener, self._accept, self._has_server)
 
-        asyncio.run_coroutine_threadsafe(call(), self._loop).result()
+    async def _release(self, *, has_server: bool) -> None:
+        if self._has_server is not None:
+            self._loop.remove_reader(self._listener)
+            self._has_server.set_result(has_server)
+            self._has_server = None
+
+    async def _finish_visits(self) -> None:
+        if self._visits:
+            await asyncio.wait(self._visits, timeout=_LAST_RESPONSES)
 
     def _accept(self, has_server: asyncio.Future[bool]) -> None:
         try:
@@ -136,8 +131,7 @@ class WaitingRoom:
         """Send the response of a reader, else that of the next server, else a refusal."""
         if request.hop:
             # Its signature would expire here. The other node holds it, and sends it again.
-            header = f"\r\n{holds.HEADER}: {holds.receipt(request.hop)}".encode()
-            request.refusal = _REFUSAL.replace(_END_OF_HEAD, header + _END_OF_HEAD)
+            request.refusal = _add_header(_REFUSAL, holds.HEADER, holds.receipt(request.hop))
             await _refuse(request)
             return
         if request.is_whole:
@@ -151,7 +145,7 @@ class WaitingRoom:
             await _refuse(request)
 
     async def _try_readers(self, request: _Request, has_server: asyncio.Future[bool]) -> bool:
-        """Return True if a reader has responded. No reader can write, so the request can always run again."""
+        """Ask the reader, and return True if it has responded. No reader can write, so a retry is safe."""
         failed_reader = None
         while not has_server.done():
             # Another thread replaces the reader. If that has caused the failure, the new reader can answer.
@@ -194,7 +188,8 @@ async def _ask_reader(request: _Request, reader: Path) -> bool:
     with closing(target):
         target.write(request.start)
         head = await source.readuntil(_END_OF_HEAD)
-        if _MUST_WAIT_HEADER in head.lower():
+        _, headers = parse_head(head)
+        if MUST_WAIT.lower() in headers:
             request.refusal = head + await source.read()
             return False
         request.target.write(head)
@@ -207,21 +202,20 @@ async def _ask_reader(request: _Request, reader: Path) -> bool:
 async def _read_request(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> _Request:
     """Read the head of a request, and its body if that is small."""
     head = await source.readuntil(_END_OF_HEAD)
-    request_line, *lines = head.removesuffix(_END_OF_HEAD).split(b"\r\n")
-    headers = {}
-    for line in lines:
-        name, _, value = line.partition(b":")
-        headers[name.lower()] = value.strip()
-    if b"upgrade" not in headers:
-        # Further requests on this connection would pass unseen.
-        kept = [line for line in lines if not line.lower().startswith(b"connection:")]
-        head = b"\r\n".join([request_line, *kept, b"Connection: close"]) + _END_OF_HEAD
-    hop = headers.get(_HOP_HEADER, b"").decode("latin-1")
-    length = int(headers.get(b"content-length", b"0"))
+    _, headers = parse_head(head.removesuffix(_END_OF_HEAD))
+    if "upgrade" not in headers:
+        # The server must close the connection. Further requests on it would pass the room unseen.
+        head = _add_header(_CONNECTION_HEADER.sub(b"", head), "Connection", "close")
+    hop = headers.get(HOP.lower(), "")
+    length = int(headers.get("content-length", "0"))
     if length > _MAX_BODY or _STREAMING_HEADERS.intersection(headers):
         return _Request(source, target, head, is_whole=False, hop=hop)
     body = await source.readexactly(length)
     return _Request(source, target, head + body, is_whole=True, hop=hop)
+
+
+def _add_header(message: bytes, name: str, value: str) -> bytes:
+    return message.replace(_END_OF_HEAD, f"\r\n{name}: {value}".encode() + _END_OF_HEAD, 1)
 
 
 async def _exchange(request: _Request, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
