@@ -1,4 +1,8 @@
-"""The directories that outlive releases."""
+"""Makes directories outlive releases: moves their files to a *kept* directory, and links each release to that.
+
+The site keeps running and writing meanwhile. So a file gets its new place before it loses the old one, and each step
+can run again (DESIGN.md, "Rules").
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from litefs_django.deploy.on_machine.site_files.unshared import below_static
 
 
 def link(places: Places, release: InstalledRelease, directories: Iterable[str]) -> None:
-    """Make these directories of a release links in all releases. The first file with a name gets it."""
+    """Replace these directories by links, in all releases. Of several files with one name, the first merged wins."""
     for directory in directories:
         _create(places.kept / directory, places.current.site / directory)
         for installed in (places.current, *places.other_releases()):
@@ -38,8 +42,8 @@ def link(places: Places, release: InstalledRelease, directories: Iterable[str]) 
 
 def link_shared(places: Places, release: InstalledRelease) -> None:
     """Link the shared directories of a new release. Those below STATIC_ROOT get a second link there."""
-    link(places, release, release.shared.values())
-    for name, directory in release.shared.items():
+    link(places, release, release.manifest.shared.values())
+    for name, directory in release.manifest.shared.items():
         for below in below_static([name]):
             kept = places.kept / directory
             # The site's cache may remember that the running release has written these files.
@@ -75,7 +79,7 @@ def _place_or_store(path: Path, target: Path, conflicts: Path, name: str) -> Non
 
 
 def _create(kept: Path, in_use: Path) -> None:
-    """If possible, take the running site's directory and leave a link, in one step that the site cannot notice."""
+    """Create a kept directory. If possible, swap the running site's directory for a link, which it cannot notice."""
     kept.parent.mkdir(parents=True, exist_ok=True)
     if not os.path.lexists(kept):
         # This link leads to itself. After the exchange, it stands in the release and leads to the directory.
@@ -104,6 +108,7 @@ def _merge(places: Places, release: InstalledRelease, directory: str) -> None:
             with suppress(FileNotFoundError):
                 if not release.is_kept_link(f"site/{directory}/{name}", path):
                     place(path, target / name)
+        # Swap the directory for a link. `_drain` then takes what the site has written since the loop above.
         aside = Path(tempfile.mkdtemp(prefix=ASIDE, dir=release.site), directory)
         aside.parent.mkdir(parents=True, exist_ok=True)
         aside.symlink_to(kept)

@@ -11,13 +11,12 @@ import shutil
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import Any
 
 SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
 
 _PARTIAL_COPY = ".litefs-partial-copy"
 _JOURNAL_NAME = re.compile(f"(?P<database>.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})")
-_CHUNK = 256 * 1024  # bytes
 # From renameat2(2), which Python does not provide.
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
@@ -32,18 +31,15 @@ def walk(directory: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
     """Yield the files and links, a journal before its database. Raise OSError if a directory cannot be read."""
     if directory in skipped or not is_plain(directory) or not directory.is_dir():
         return
-    for entry in sorted(os.scandir(directory), key=lambda each: each.name, reverse=True):
+    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name, reverse=True):
         if entry.is_dir(follow_symlinks=False):
             yield from walk(Path(entry), skipped)
         elif (entry.is_symlink() or entry.is_file()) and entry.name != _PARTIAL_COPY:
             yield Path(entry)
 
 
-def stream_digest(file: IO[bytes]) -> str:
-    result = hashlib.sha256()
-    while data := file.read(_CHUNK):
-        result.update(data)
-    return result.hexdigest()
+def stream_digest(file: Any) -> str:
+    return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def digest(path: Path) -> str:
@@ -82,6 +78,7 @@ def place(source: Path, target: Path) -> bool:
     try:
         os.link(source, target, follow_symlinks=False)
     except OSError:
+        # The name is taken, or no hard link is possible, as between file systems.
         if os.path.lexists(target):
             return not differ(source, target)
         if _is_shared(target.parent):
@@ -91,14 +88,16 @@ def place(source: Path, target: Path) -> bool:
 
 
 def _is_shared(directory: Path) -> bool:
+    """Return True if the directory is on the mount of a shared directory."""
     device = directory.stat().st_dev
     with open("/proc/self/mountinfo", "rb") as mounts:
+        # The third field is the device, as MAJOR:MINOR (proc(5)).
         devices = [line.split()[2].decode() for line in mounts if b" - fuse litefs_directory " in line]
     return f"{os.major(device)}:{os.minor(device)}" in devices
 
 
 def _copy_to_shared(source: Path, target: Path) -> bool:
-    """A shared directory has no links, and shows a file to other machines only when it is complete."""
+    """Like `place`, for a shared directory. That has no links, and shows other machines only complete files."""
     if source.is_symlink():
         return False
     try:

@@ -7,11 +7,11 @@ import json
 import os
 import re
 import tarfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from litefs_django.deploy.on_machine.site_files.moving import digest, place, stream_digest, walk
 
@@ -31,10 +31,10 @@ class Places:
     def __init__(self, site: Path, state: Path) -> None:
         self._releases = (site / "releases").resolve()
         self.state = state.resolve()
-        self.kept = self.state / "directories"
-        self.rescued = self.state / "rescued"
-        self.conflicts = self.state / "conflicts"
-        self.built = self.state / "built"
+        self.kept = self.state / "directories"  # those that outlive releases
+        self.rescued = self.state / "rescued"  # the site's files from removed releases
+        self.conflicts = self.state / "conflicts"  # files whose name in `kept` was taken
+        self.built = self.state / "built"  # files of BUILD or the trial that --copy-data has replaced
         self.current = self.release((site / "current").resolve().name)
 
     def release(self, id: str) -> InstalledRelease:
@@ -46,6 +46,7 @@ class Places:
         return [release for release in found if release.may_have_run]
 
     def is_newer_than_a_release(self, path: Path) -> bool:
+        """Return True if the file was changed after the oldest installed release arrived."""
         archives = self._releases.glob("*/archive.tar.gz")
         return any(archive.stat().st_mtime_ns <= path.stat().st_mtime_ns for archive in archives)
 
@@ -75,6 +76,15 @@ def store(path: Path, directory: Path, name: str) -> None:
             return
 
 
+class Manifest(NamedTuple):
+    """The fields of release.json that concern the site's files (packing/release.py). Machine format 3 has none."""
+
+    directories: Sequence[str] = ()
+    shared: Mapping[str, str] = {}
+    uploads: str = ""
+    not_uploads: Sequence[str] = ()
+
+
 class InstalledRelease:
     """A release's directory, in which the site may have written files beside the installed ones."""
 
@@ -87,25 +97,9 @@ class InstalledRelease:
         self._has_list = has_entry(path, "files.json")
 
     @cached_property
-    def _manifest(self) -> dict[str, Any]:
-        """The content of release.json. That of machine format 3 lacks the keys below."""
-        return dict(json.loads((self.path / "release.json").read_bytes()))
-
-    @cached_property
-    def directories(self) -> list[str]:
-        return list(self._manifest.get("directories", ()))
-
-    @cached_property
-    def shared(self) -> dict[str, str]:
-        return dict(self._manifest.get("shared", {}))
-
-    @cached_property
-    def uploads(self) -> str:
-        return str(self._manifest.get("uploads", ""))
-
-    @cached_property
-    def not_uploads(self) -> tuple[str, ...]:
-        return tuple(self._manifest.get("not_uploads", ()))
+    def manifest(self) -> Manifest:
+        fields = json.loads((self.path / "release.json").read_bytes())
+        return Manifest(**{name: fields[name] for name in Manifest._fields if name in fields})
 
     @cached_property
     def installed(self) -> dict[str, str]:
@@ -136,6 +130,7 @@ class InstalledRelease:
         return ((name, path) for name, path in self.files() if name.startswith(prefix) and self.is_written(name, path))
 
     def is_kept_link(self, name: str, path: Path) -> bool:
+        """Return True for the link that a deploy has made to a kept directory."""
         return path.is_symlink() and os.readlink(path) == str(self._kept / name.removeprefix("site/"))
 
     def is_written(self, name: str, path: Path) -> bool:

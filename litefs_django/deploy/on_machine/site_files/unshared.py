@@ -8,7 +8,6 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from stat import S_ISREG
@@ -23,14 +22,11 @@ _OF_ONE_NODE = re.compile(r"\.(log(\.[\d_-]+)?(\.gz)?|pid|lock|djcache)$")
 
 @dataclass(frozen=True)
 class Unshared:
-    """The new files in one directory, which is named as in LITEFS_DEPLOY.
+    """The new files in one directory."""
 
-    `example` is the file that decides the fix. `digest` is that of all names.
-    """
-
-    directory: str
-    example: str
-    digest: str
+    directory: str  # named as in LITEFS_DEPLOY
+    example: str  # the file that decides the fix
+    digest: str  # of all names, to compare the nodes
     is_own: bool  # True if the directory has nothing that a deploy must update
 
     @property
@@ -49,10 +45,7 @@ class Unshared:
         if self.is_static:
             hint = "If they are built from your assets, let BUILD do that (with django-compressor: COMPRESS_OFFLINE). "
         if not self.is_own:
-            return (
-                f"{hint}Make the site write these files to a separate directory with a plain name.",
-                [],
-            )
+            return f"{hint}Make the site write these files to a separate directory with a plain name.", []
         if _OF_ONE_NODE.search(self.example) and not self.is_static:
             return f"To let each node keep its own, add to {file}:", [adding_line("DIRECTORIES", [self.directory])]
         return f"{hint}To share the files, add to {file}:", [adding_line("SHARED_DIRECTORIES", [self.directory])]
@@ -64,10 +57,11 @@ class Unshared:
 
 def below_static(entries: Iterable[str]) -> list[str]:
     """Return those entries of SHARED_DIRECTORIES that are below STATIC_ROOT, relative to that."""
-    return [os.path.relpath(each, STATIC) for each in entries if Path(each).is_relative_to(STATIC)]
+    return [os.path.relpath(entry, STATIC) for entry in entries if Path(entry).is_relative_to(STATIC)]
 
 
 def adding_line(key: str, names: Iterable[str]) -> str:
+    """Return a line for a settings file that adds the names to the list LITEFS_DEPLOY[key]."""
     return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({json.dumps(sorted(set(names)), ensure_ascii=False)})'
 
 
@@ -80,19 +74,29 @@ def find_unshared(
     would add to `root`.
     """
     written, installed = _split_by_age(root, since, skipped)
-    if project is None:  # no page links to a hidden file
+    is_static = project is None
+    if is_static:  # no page links to a hidden file
         written = [name for name in written if "/." not in f"/{name}"]
     if not written:
         return []
-    directories = own_directories([*installed, *collected], written, is_all_code=project is None)
+    directories = own_directories([*installed, *collected], written, is_all_code=is_static)
     found = []
     for directory, names in _group(written, directories).items():
-        name = str(STATIC / directory) if project is None else os.path.relpath(root / directory, project)
+        if is_static:
+            entry = str(STATIC / directory)
+            is_valid = bool(_STATIC_ENTRY.fullmatch(entry))
+        else:
+            entry = os.path.relpath(root / directory, project)
+            is_valid = entry.isprintable()
+        example = os.path.relpath(min(names, key=_rank_as_example), directory)
         digest = hashlib.sha256(ascii(names).encode()).hexdigest()
-        is_valid = bool(_STATIC_ENTRY.fullmatch(name)) if project is None else name.isprintable()
-        example = min(names, key=lambda each: (not _DATABASE.search(each), bool(_OF_ONE_NODE.search(each))))
-        found.append(Unshared(name, os.path.relpath(example, directory), digest, is_valid and directory in directories))
+        found.append(Unshared(entry, example, digest, is_own=is_valid and directory in directories))
     return found
+
+
+def _rank_as_example(name: str) -> tuple[bool, bool]:
+    """Sort databases first and the files of one node last, so that the example's fix suits the whole directory."""
+    return not _DATABASE.search(name), bool(_OF_ONE_NODE.search(name))
 
 
 def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[list[str], list[str]]:
@@ -102,18 +106,24 @@ def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[li
     for parent, directories, files in os.walk(root):
         directories[:] = [name for name in directories if name != "__pycache__" and Path(parent, name) not in skipped]
         for path in (Path(parent, name) for name in files):
-            with suppress(OSError):  # the site may have removed it
+            try:
                 status = path.lstat()
-                is_written = S_ISREG(status.st_mode) and status.st_ctime_ns > since
-                (written if is_written else installed).append(str(path.relative_to(root)))
+            except OSError:  # the site may have removed it
+                continue
+            if S_ISREG(status.st_mode) and status.st_ctime_ns > since:
+                written.append(str(path.relative_to(root)))
+            else:
+                installed.append(str(path.relative_to(root)))
     return sorted(written), installed
 
 
 def _group(names: Iterable[str], directories: Collection[Path]) -> Mapping[Path, list[str]]:
+    """Group the names by the one of `directories` that contains them, or else by their own directory."""
     groups = defaultdict(list)
     for name in names:
         parents = Path(name).parents
-        groups[next((each for each in parents if each in directories), parents[0])].append(name)
+        directory = next((parent for parent in parents if parent in directories), parents[0])
+        groups[directory].append(name)
     return groups
 
 
@@ -139,7 +149,8 @@ def own_directories(installed: Iterable[str], written: Iterable[str], *, is_all_
 
 def find_in_release(release: Path, project: Path) -> list[Unshared]:
     """Return what was written since the installation. Machine format 3 does not record its end."""
-    with suppress(FileNotFoundError):
+    try:
         since = (release / "files.json").stat().st_mtime_ns
-        return [*find_unshared(project, release / "site", since), *find_unshared(None, release / "static", since)]
-    return []
+    except FileNotFoundError:
+        return []
+    return [*find_unshared(project, release / "site", since), *find_unshared(None, release / "static", since)]

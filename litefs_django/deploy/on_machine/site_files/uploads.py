@@ -17,6 +17,7 @@ from litefs_django.deploy.on_machine.site_files.places import Places, has_entry
 
 
 def upload_key(name: str, content_digest: str) -> str:
+    """Return the upload's key in the ledger. Files with the same name and different contents have different keys."""
     return hashlib.sha256(f"{name}\0{content_digest}".encode()).hexdigest()[:32]
 
 
@@ -42,19 +43,20 @@ def find_uploads(places: Places) -> Iterator[tuple[str, str, Path]]:
 
     A file that this function skips is reported like any other file of the site.
     """
-    root = places.current.uploads
+    manifest = places.current.manifest
+    root = manifest.uploads
     if not root:
         return
     prefix = f"site/{root}/"
     # A directory below MEDIA_ROOT that the owner has named belongs to another storage, which may be private.
-    named = [places.kept / each for each in places.current.directories if each != root]
-    named += [places.kept / each for each in places.current.shared]
+    named = [places.kept / directory for directory in manifest.directories if directory != root]
+    named += [places.kept / directory for directory in manifest.shared]
     in_releases = (release.written(prefix) for release in places.other_releases())
     for name, path in chain(*in_releases, places.kept_files(root, named), places.rescued_files(prefix)):
         storage_name = name.removeprefix(prefix)
         try:
             # A link may lead to a secret.
-            if path.is_symlink() or storage_name.startswith(places.current.not_uploads):
+            if path.is_symlink() or storage_name.startswith(tuple(manifest.not_uploads)):
                 continue
             key = upload_key(storage_name, digest(path))
         except (UnicodeError, OSError):
