@@ -24,6 +24,7 @@ from litefs_django.deploy.as_root.worker_check import read_process
 from litefs_django.deploy.on_machine import copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
+from litefs_django.deploy.on_machine.trial import Page
 
 T = TypeVar("T")
 
@@ -37,6 +38,27 @@ _STARTS = 6
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 _FEW_PAGES = 100  # a larger commit does more than record a migration
 _SCHEMA = "SELECT sql FROM sqlite_master"
+
+
+class _Changes(NamedTuple):
+    """The effect of the migrations on one database. `commits` has the number of pages in each commit."""
+
+    commits: list[int]
+    page_size: int
+    has_new_schema: bool
+
+    @property
+    def matters(self) -> bool:
+        """True if the migrations have done more than record themselves."""
+        return self.has_new_schema or max(self.commits, default=0) > _FEW_PAGES
+
+
+class _Cost(NamedTuple):
+    """The estimate for the migrations on LiteFS."""
+
+    seconds: float
+    longest_lock: float  # seconds
+    space: int  # bytes for LiteFS's own files
 
 
 def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
@@ -53,43 +75,40 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     # This process has just loaded the site. Each of the processes that a hold starts will need as long.
     start_seconds = _age()
     if not _pending_by_alias():
-        return {"names": [], "flaws": {}, "pause": _STOPS + _STARTS * start_seconds}
+        return {"names": [], "flaws": {}, "pause": _restart_seconds(start_seconds)}
     export = partial(copies.export, _DIRECTORY, is_checked=False)
-    return _run_isolated(lambda site: _rehearse(site, export, start_seconds, Path(release), domain, path))
+    return _run_isolated(partial(_rehearse, export, Page(Path(release), domain, path), start_seconds))
 
 
 def rehearse_exported(release: str, domain: str, path: str) -> dict[str, Any]:
     """Like `rehearse`, in a process that uses the exported databases. Request the page also without migrations."""
-    start_seconds = _age()
     try:
-        return _run_isolated(lambda site: _rehearse(site, _copy_exported, start_seconds, Path(release), domain, path))
+        return _run_isolated(partial(_rehearse, _copy_exported, Page(Path(release), domain, path), _age()))
     finally:
         connections.close_all()
         shutil.rmtree(layout.EXPORTED, ignore_errors=True)
 
 
-def _rehearse(
-    site: IsolatedSite, copy: Callable[[], object], start_seconds: float, release: Path, domain: str, path: str
-) -> dict[str, Any]:
+def _rehearse(copy: Callable[[], object], page: Page, start_seconds: float, site: IsolatedSite) -> dict[str, Any]:
+    """Call `copy`, migrate the copies, and request the page. Return the result of `rehearse`."""
     pending = _pending_by_alias()
     leftovers = {alias: Leftovers(connections[alias], migrations.known_migrations()) for alias in pending}
-    try:
-        began = time.monotonic()
-        copy()
-        export_seconds = time.monotonic() - began
-        sizes = _sizes()
-        migrate_seconds, changes = _migrate(site)
-        # Read `untried` before the page is requested: a page that cannot be tried does not affect the figures.
-        is_measured = not site.untried
-        lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
-        growth = max(0, sum(_sizes().values()) - sum(sizes.values()))
-        flaws = site.find_flaws(release, domain, path)
-    finally:
-        shutil.rmtree(_DIRECTORY, ignore_errors=True)
+    began = time.monotonic()
+    copy()
+    export_seconds = time.monotonic() - began
+    sizes = _sizes()
+    migrate_seconds, changes = _migrate(site)
+    # Read `untried` before the page is requested: a page that cannot be tried does not affect the figures.
+    is_measured = not site.untried
+    lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
+    growth = max(0, sum(_sizes().values()) - sum(sizes.values()))
+    flaws = site.find_flaws(page)
     # A hold copies only the databases that change.
     aliases = _changed_aliases(pending, changes) if is_measured else list(pending)
     copied_size = sum(sizes[alias] for alias in aliases)
     copy_seconds = export_seconds * copied_size / max(1, sum(sizes.values()))
+    # The time of the migrations includes one start of the site.
+    cost = _estimate(changes.values(), seconds_on_copy=max(0.0, migrate_seconds - start_seconds))
     all_pending = list(chain.from_iterable(pending.values()))
     unknown = {name for found in leftovers.values() for name in found.unknown}
     return {
@@ -103,28 +122,27 @@ def _rehearse(
         "unknown": sorted(unknown),
         "flaws": flaws,
         "seconds": migrate_seconds,
-        **_estimate(changes.values(), start_seconds, migrate_seconds, copy_seconds, copied_size + growth),
+        "pause": _restart_seconds(start_seconds) + copy_seconds + cost.seconds,
+        "lock": cost.longest_lock,
+        "space": copied_size + growth + cost.space,
     }
 
 
 def rehearse_restored() -> list[str]:
     """Migrate a copy of the restored databases, with the ids that litefs_import will keep. Return what is untried."""
-
-    def migrate(site: IsolatedSite) -> list[str]:
-        try:
-            _copy_restored()
-            site.migrate()
-        finally:
-            shutil.rmtree(_DIRECTORY, ignore_errors=True)
-        return site.untried
-
-    return _run_isolated(migrate)
+    return _run_isolated(_migrate_restored)
 
 
 def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
+    """Call `work`, which puts its copies into `_DIRECTORY`. Remove them afterwards."""
+
     def attempt(*, has_online_settings: bool) -> T:
-        with tempfile.TemporaryDirectory() as temporary:
-            return work(IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings))
+        shutil.rmtree(_DIRECTORY, ignore_errors=True)
+        try:
+            with tempfile.TemporaryDirectory() as temporary:
+                return work(IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings))
+        finally:
+            shutil.rmtree(_DIRECTORY, ignore_errors=True)
 
     # The settings may use the network only if the site fails without it.
     with suppress(NeedsOnlineSettings):
@@ -133,20 +151,20 @@ def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
 
 
 def _copy_exported() -> None:
-    shutil.rmtree(_DIRECTORY, ignore_errors=True)
     # Closing a database empties its WAL, so the copy is complete.
     connections.close_all()
     shutil.copytree(layout.EXPORTED, _DIRECTORY)
 
 
-def _copy_restored() -> None:
-    shutil.rmtree(_DIRECTORY, ignore_errors=True)
+def _migrate_restored(site: IsolatedSite) -> list[str]:
     _DIRECTORY.mkdir(mode=0o700)
     for alias, name in copies.names().items():
         shutil.copyfile(layout.RESTORED / name, _DIRECTORY / name)
         # The present data may be damaged. litefs_import then continues without its ids, too.
         with suppress(DatabaseError), connections[alias].cursor() as cursor:
             carry_ids_over(cursor, _DIRECTORY / name)
+    site.migrate()
+    return site.untried
 
 
 def _age() -> float:
@@ -181,34 +199,21 @@ def _changed_aliases(pending: Mapping[str, list[Migration]], changes: Mapping[st
     return [alias for alias in pending if changes[alias].matters or migrations.may_change_rows(alias, pending[alias])]
 
 
-def _estimate(
-    changes: Collection[_Changes], start_seconds: float, migrate_seconds: float, copy_seconds: float, size: int
-) -> dict[str, float]:
-    """Return the cost on LiteFS. `size` is the bytes of the copy, plus the databases' growth."""
+def _restart_seconds(start_seconds: float) -> float:
+    """Return the part of a hold in which processes stop and start."""
+    return _STOPS + _STARTS * start_seconds
+
+
+def _estimate(changes: Collection[_Changes], seconds_on_copy: float) -> _Cost:
     commits = [pages for database in changes for pages in database.commits]
     pages = sum(commits)
     largest_commit = max(commits, default=0)
     page_size = max(database.page_size for database in changes)
     requests = _PAGE_COST * pages + _COMMIT_COST * len(commits)
-    work_seconds = max(0.0, migrate_seconds - start_seconds) + requests * _request_time()
-    return {
-        "pause": _STOPS + _STARTS * start_seconds + copy_seconds + work_seconds,
-        "lock": work_seconds * largest_commit / max(1, pages),
-        # The transaction files get all pages, and the WAL grows to the largest commit.
-        "space": size + (pages + largest_commit) * page_size,
-    }
-
-
-class _Changes(NamedTuple):
-    """The effect of the migrations on one database. `commits` has the number of pages in each commit."""
-
-    commits: list[int]
-    page_size: int
-    has_new_schema: bool
-
-    @property
-    def matters(self) -> bool:
-        return self.has_new_schema or max(self.commits, default=0) > _FEW_PAGES
+    seconds = seconds_on_copy + requests * _request_time()
+    # The transaction files get all pages, and the WAL grows to the largest commit.
+    space = (pages + largest_commit) * page_size
+    return _Cost(seconds, longest_lock=seconds * largest_commit / max(1, pages), space=space)
 
 
 def _migrate(site: IsolatedSite) -> tuple[float, dict[str, _Changes]]:
@@ -218,8 +223,7 @@ def _migrate(site: IsolatedSite) -> tuple[float, dict[str, _Changes]]:
     changes = {}
     with ExitStack() as stack:
         for alias, path in paths.items():
-            reader = sqlite3.connect(path, isolation_level=None)
-            stack.callback(reader.close)
+            reader = stack.enter_context(closing(sqlite3.connect(path, isolation_level=None)))
             reader.execute("PRAGMA journal_mode = WAL")
             reader.execute("BEGIN")
             readers[alias] = reader

@@ -1,4 +1,9 @@
-"""Finds links to uploads in the database's texts that only a superuser can open."""
+"""Warns about data from development that leads to broken links on the deployed site.
+
+- Django's and Wagtail's `Site` may still have a domain like localhost.
+- A deployed site serves an upload only with a signature in its URL, unless PUBLIC_UPLOADS lists it. A link that was
+  stored before, as in an article's HTML, has no signature.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,9 @@ from django.urls import Resolver404, resolve
 
 from litefs_django.checks.caches_sessions_uploads import is_on_disk, uploads_directory
 
-_CODE = "W122"
-_ID = f"litefs_django.{_CODE}"
-_TEXTS = ("CharField", "JSONField", "TextField")
-_NOT_SHOWN = ("admin", "litefs_files", "sessions")  # labels of apps
+_ID = "litefs_django.W122"
+_TEXT_FIELDS = ("CharField", "JSONField", "TextField")
+_NOT_SHOWN = ("admin", "litefs_files", "sessions")  # the labels of apps whose texts no visitor sees
 _MAX_FILES = 10  # for more, the fix names directories
 _MAX_LINK = 600  # characters
 _HOST = re.compile(r"//([\w.-]+)(:\d+)?$")
@@ -34,8 +38,35 @@ _QUERY = re.compile(r"\?([\w=&%-]*)")
 _JSON_ESCAPES = re.compile(r"(\\u[0-9a-fA-F]{4})+")
 
 
+def check_stored_domains() -> list[str]:
+    """Return a warning for each `Site` from which links to another domain would be built."""
+    site_settings: Any = settings
+    domains = site_settings.LITEFS_DEPLOY["DOMAINS"]
+    # Saving a Site clears the cache of one process only.
+    restart = "Then run `litefs_deploy restart NODE` for each node, because its processes cache the old value."
+    warnings = []
+    if apps.is_installed("django.contrib.sites") and hasattr(site_settings, "SITE_ID"):
+        for site in _sites("sites").filter(pk=site_settings.SITE_ID).exclude(domain__in=domains):
+            warnings.append(
+                f"Links in mails and sitemaps lead to {site.domain}, the domain of the Site in the database. "
+                f'Change it to {domains[0]} in the admin, under "Sites". {restart}'
+            )
+    if apps.is_installed("wagtail"):
+        for site in _sites("wagtailcore").filter(is_default_site=True):
+            if site.hostname not in domains:
+                warnings.append(
+                    f"Wagtail's full URLs lead to {site.root_url}, its default site. Change the hostname to "
+                    f'{domains[0]} and the port to 443 in its admin, under "Settings", "Sites". {restart}'
+                )
+    return warnings
+
+
+def _sites(app_label: str) -> Any:
+    return apps.get_model(app_label, "Site")._default_manager.all()
+
+
 def check_stored_links(file: str = "the machines' settings") -> list[str]:
-    """Return a warning with the number of such links, and a line for the settings in `file`."""
+    """Return a warning with the number of links without a signature, and a line for the settings in `file`."""
     if not hasattr(settings, "SITE_URLCONF") or _ID in settings.SILENCED_SYSTEM_CHECKS:
         return []
     uploads = _Uploads()
@@ -61,7 +92,7 @@ def _texts_with(part: str) -> Iterator[tuple[str, str]]:
         if model._meta.app_label in _NOT_SHOWN:
             continue
         for field in model._meta.local_concrete_fields:
-            if field.get_internal_type() not in _TEXTS:
+            if field.get_internal_type() not in _TEXT_FIELDS:
                 continue
             # The cast avoids the field's own conversion, such as that of Wagtail's StreamField.
             rows = model._base_manager.order_by().annotate(litefs_text=Cast(field.name, TextField()))
@@ -75,6 +106,7 @@ def _texts_with(part: str) -> Iterator[tuple[str, str]]:
 
 
 def _upload_names() -> Iterable[str | None]:
+    """Return the names of all uploads, from the disk or the database. An incomplete one has None."""
     root = uploads_directory()
     if root is not None and is_on_disk("default"):
         return [os.path.relpath(f"{parent}/{name}", root) for parent, _, names in os.walk(root) for name in names]
@@ -103,8 +135,8 @@ class _Uploads:
             before = text[max(start - _MAX_LINK, 0) : start]
             if not self._is_own(before):
                 continue
-            name, signature = self._read_link(text[end : end + _MAX_LINK])
-            if name and not self._rules.is_signed(name, signature) and not self._has_own_view(name):
+            name = self._find_unsigned(text[end : end + _MAX_LINK])
+            if name and not self._has_own_view(name):
                 yield name
 
     def _is_own(self, before: str) -> bool:
@@ -117,8 +149,9 @@ class _Uploads:
         # After a letter, the prefix is the middle of a path like /static/media/.
         return not before[-1:].isalnum()
 
-    def _read_link(self, text: str) -> tuple[str, str]:
-        """Return the longest name with which the text begins, and its signature. A name may contain spaces."""
+    def _find_unsigned(self, text: str) -> str | None:
+        """Return the name of the private upload with which the text begins, unless a valid signature follows it."""
+        # A name may contain spaces, so the longest one counts.
         possible_ends = [match.start() for match in _END_OF_NAME.finditer(text)]
         for end in reversed(possible_ends):
             name = unquote(text[:end])
@@ -126,10 +159,11 @@ class _Uploads:
                 query = _QUERY.match(text, end)
                 parameters = parse_qs(query[1] if query else "")
                 signatures = parameters.get("signature", [""])
-                return name, signatures[0]
-        return "", ""
+                return None if self._rules.is_signed(name, signatures[0]) else name
+        return None
 
     def _has_own_view(self, name: str) -> bool:
+        """Return True if a view of the site answers this URL, and so decides about the access."""
         try:
             return resolve(self.prefix + name).url_name != "media-file"
         except Resolver404:

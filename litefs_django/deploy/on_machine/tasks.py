@@ -21,7 +21,7 @@ from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.on_machine import copies, migrations, moved_uploads, unapplying
+from litefs_django.deploy.on_machine import copies, migrations, moved_uploads
 from litefs_django.deploy.on_machine.key_hash import record_key
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
@@ -29,9 +29,9 @@ from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_exporte
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
-from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
-from litefs_django.deploy.on_machine.stored_links import check_stored_links
-from litefs_django.deploy.on_machine.trial import try_server
+from litefs_django.deploy.on_machine.stored_links import check_stored_domains, check_stored_links
+from litefs_django.deploy.on_machine.trial import Page, try_server
+from litefs_django.deploy.on_machine.unapplying import unapply
 from litefs_django.deploy.on_machine.undo_check import check_undo
 
 
@@ -51,14 +51,14 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     errors = check_texts(message for message in messages if message.is_serious())
     if errors:
         raise DeployError("\n".join(errors))
-    has_all = False
-    has_later = False
+    has_all_migrations = False
+    has_later_migrations = False
     if is_litefs_mounted(conf.read()):
         mount_shared(Path(release), conf.read().run_path, is_trial=True)
         try:
             migrations.refuse_partly_unapplied()
-            has_all = is_migrated()
-            has_later = any(migrations.has_unknown_migrations(alias) for alias in conf.databases())
+            has_all_migrations = is_migrated()
+            has_later_migrations = any(map(migrations.has_unknown_migrations, conf.databases()))
         except OperationalError:
             # The server can be tried without a readable database.
             pass
@@ -66,10 +66,14 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     flaws = {}
     if not conf.read().cluster.this_node.is_witness:
         # The page may need the new tables. In that case, the rehearsal requests it.
-        page = path if has_all else None
-        flaws = try_server(Path(release), domain, page, {})
-    unshared = [asdict(each) for each in find_in_release(Path(release), Path.cwd())]
-    return {"is_migrated": has_all, "has_later_migrations": has_later, "flaws": flaws, "unshared": unshared}
+        page = Page(Path(release), domain, path if has_all_migrations else None)
+        flaws = try_server(page, variables={})
+    return {
+        "is_migrated": has_all_migrations,
+        "has_later_migrations": has_later_migrations,
+        "flaws": flaws,
+        "unshared": [asdict(files) for files in find_in_release(Path(release), Path.cwd())],
+    }
 
 
 def is_migrated() -> bool:
@@ -87,21 +91,13 @@ def database_files() -> list[str]:
     return list(copies.names().values())
 
 
-def unapply(known: list[str], directory: str) -> str:
-    """Copy the databases, then unapply the migrations that are not `known`. Return the directory of the copies.
-
-    Another call continues after an interruption. It keeps the copies if `directory` has them.
-    """
-    unapplying.copy_and_unapply(known, Path(directory))
-    return directory
-
-
 def check_alerts() -> list[str]:
     """Return the warnings about URLs that Apprise cannot use. The user's computer may lack Apprise."""
     return check_texts(check_alert_urls(None))
 
 
 def databases_with_tables() -> list[str]:
+    """Return the aliases of the databases that are not empty."""
     with confirmed_reads(conf.databases()):
         return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
 

@@ -9,9 +9,9 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
@@ -27,11 +27,20 @@ _TIMEOUT = 120.0  # seconds
 _HASH_IN_NAME = re.compile(r"\.[0-9a-f]{12}\.")  # from ManifestStaticFilesStorage
 
 
-def try_server(release: Path, domain: str, path: str | None, variables: Mapping[str, str]) -> dict[str, str]:
-    """Start the server, and return the flaws of the page. Without a `path`, no view runs.
+class Page(NamedTuple):
+    """The page that shows whether a release works. Without a `path`, the server only starts, and no view runs."""
+
+    release: Path
+    domain: str
+    path: str | None
+
+
+def try_server(page: Page, variables: Mapping[str, str]) -> dict[str, str]:
+    """Start the release's server with these further variables, and return the flaws of the page.
 
     Raise DeployError if the server fails, after it has printed its error.
     """
+    release, domain, path = page
     is_rehearsal = layout.REHEARSAL in variables
     python = ISOLATED_PYTHON if is_rehearsal else [sys.executable]
     with tempfile.TemporaryDirectory() as directory:
@@ -76,13 +85,17 @@ def _start_server(
 
 
 def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> dict[str, str]:
-    """Visit the page, its static files and its uploads. The site may have configured Caddy to serve other assets."""
+    """Visit the page, its static files and its uploads. Return a message for each flaw.
+
+    Other assets are skipped, because the site may have configured Caddy to serve them.
+    """
     prefix = settings.STATIC_URL or ""
 
     def is_static(path: str) -> bool:
         return bool(prefix.strip("/")) and path.startswith(prefix)
 
     def get_like_caddy(url: str, headers: Mapping[str, str]) -> Response:
+        """Look for a static file on the disk, because the server does not serve it."""
         path = urlsplit(url).path
         if not is_static(path):
             return get(url, headers)
@@ -100,9 +113,11 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
 
 def is_upload(path: str) -> bool:
     """Return True if this app's view serves the path."""
-    with suppress(Resolver404):
-        return resolve(unquote(path)).func.__module__ == "litefs_django.files.deployed_views"
-    return False
+    try:
+        view = resolve(unquote(path)).func
+    except Resolver404:
+        return False
+    return view.__module__ == "litefs_django.files.deployed_views"
 
 
 def _get(socket_path: Path, url: str, headers: Mapping[str, str]) -> Response:

@@ -38,18 +38,22 @@ from litefs_django.deploy.on_machine.migrations import WayBack, obstacles
 _LOCK_TIMEOUT = 60.0  # seconds
 
 
-def copy_and_unapply(known: Collection[str], directory: Path) -> None:
-    """Copy the databases into `directory`, and unapply the migrations that are not `known`. Raise DeployError."""
+def unapply(known: Collection[str], directory: str) -> str:
+    """Copy the databases, and unapply the migrations that are not `known`. Return the directory of the copies.
+
+    Another call continues after an interruption. It keeps the copies if `directory` has them. Raise DeployError.
+    """
     try:
         with _migration_locks(), confirmed_reads(conf.databases()):
             aliases = _aliases_to_unapply(known)
-            _copy_once(directory)
+            _copy_once(Path(directory))
             for alias in aliases:
                 _unapply(alias, known)
-    except DeployError:
+    except DeployError:  # it is a LiteFSError, too
         raise
     except (CommandError, DatabaseError, InconsistentMigrationHistory, LiteFSError, OSError, sqlite3.Error) as error:
         raise DeployError(f"The rollback of the migrations has stopped: {error}") from error
+    return directory
 
 
 def _aliases_to_unapply(known: Collection[str]) -> list[str]:
@@ -134,6 +138,7 @@ class _Executor(WayBack):
         return super().migrate(targets, plan, *args, **kwargs)
 
     def unapply_migration(self, state: ProjectState, migration: Migration, fake: bool = False) -> ProjectState:
+        """Unapply it in steps, so that another run continues after an interruption (db/migrating/DESIGN.md)."""
         operations = migration.operations
         try:
             steps = Steps(migration, self.connection, is_backwards=True)
@@ -163,6 +168,7 @@ class _Executor(WayBack):
             progress.delete(self.connection, str(migration))
 
     def _remove_records(self, key: tuple[str, str]) -> None:
+        """Remove the record of a migration, and those of the migrations that it has squashed."""
         self.recorder.record_unapplied(*key)
         migration = self.loader.disk_migrations.get(key)
         for replaced in getattr(migration, "replaces", ()):
@@ -178,6 +184,7 @@ def _free_content_types(migrations: list[Migration]) -> None:
                 former.add((migration.app_label, operation.old_model))
             elif isinstance(operation, CreateModel) and (migration.app_label, operation.name_lower) in former:
                 name = operation.name_lower
+                # Backwards, this renames the new model's content type to a name that no model has.
                 moving = RenameContentType(migration.app_label, f"{name}_unapplied_{time.time_ns()}", name)
                 migration.operations = list(migration.operations)
                 migration.operations.insert(migration.operations.index(operation), moving)
