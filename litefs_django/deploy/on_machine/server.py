@@ -1,4 +1,8 @@
-"""The application of litefs_run: keeps the server of the current release running (../DESIGN.md, "The server")."""
+"""The application of litefs_run: keeps the server of the current release running (../DESIGN.md, "The server").
+
+litefs_run keeps running across releases. So a deploy does not restart this process. It changes files and links, from
+which `read_order` derives what should run.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -33,8 +38,8 @@ from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 logger = logging.getLogger(__name__)
 
 _START_TIMEOUT = 120.0  # seconds
-_RETRY_DELAY = 30.0
-_BACKLOG = 4096
+_RETRY_DELAY = 30.0  # after a release has failed to start
+_BACKLOG = 4096  # connections
 # gunicorn takes its LISTEN_FDS sockets from descriptor 3 upwards, as systemd passes them (sd_listen_fds(3)).
 _SOCKET = 3  # from litefs-site.socket
 _SECOND_SOCKET = 4  # for the requests that have waited, and for the readiness check
@@ -47,6 +52,33 @@ class Order(NamedTuple):
     release: Path
     generation: int
     reader: str = ""  # the read-only server's source, "mount" or "copy"; "none" forbids such a server
+
+
+def read_order(peers: Peers) -> Order:
+    """Return the state that this machine's files and the generations of the other machines call for."""
+    # Other threads set both values. This one comes first, because `newest` is complete only once it is True.
+    is_known = peers.is_known
+    # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
+    newest = peers.newest
+    is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
+    generation = read_number(layout.GENERATION)
+    release = layout.CURRENT.resolve()
+    is_outdated = newest > generation
+    reader = read_text(layout.HOLD_READER)
+    if is_held:
+        if is_outdated and reader == "mount":
+            # A deploy that has lost this machine goes on to migrate, so old code must not read the mount.
+            reader = "none"
+        return Order("held", release, generation, reader)
+    has_started_outdated = "LITEFS_OUTDATED" in os.environ
+    if is_outdated != has_started_outdated:
+        # Only a restart changes whether the node can be the primary. systemd starts it again.
+        return Order("stopped", release, generation)
+    if is_outdated:
+        return Order("outdated", release, generation)
+    if generation and is_known:
+        return Order("serving", release, generation, reader)
+    return Order("waiting", release, generation, reader)
 
 
 class _OrderChanged(Exception):
@@ -62,6 +94,7 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
+@dataclass
 class ServerRunner:
     """Starts and stops processes until they match the order, which a deploy gives through files.
 
@@ -69,28 +102,21 @@ class ServerRunner:
     Each method that waits raises _OrderChanged as soon as the order changes.
     """
 
-    def __init__(
-        self,
-        peers: Peers,
-        reporter: Reporter,
-        room: WaitingRoom,
-        second_socket: socket.socket,
-        changes: Changes,
-        run_path: Path,
-    ) -> None:
-        self._run_path = run_path
-        self._changes = changes
-        self._reporter = reporter
-        self._room = room
-        self._second_socket = second_socket
-        self._peers = peers
+    peers: Peers
+    reporter: Reporter
+    room: WaitingRoom
+    second_socket: socket.socket
+    changes: Changes
+    run_path: Path
+
+    def __post_init__(self) -> None:
         self._is_stopping = False
         self._server: subprocess.Popen[bytes] | None = None
         self._release: Path | None = None  # of `_server`
         self._reader: subprocess.Popen[bytes] | None = None
         self._reader_source = ""  # of the last attempt to start one
         self._ending: list[subprocess.Popen[bytes]] = []  # have got SIGTERM, but still run
-        self._order = self._read_order()
+        self._order = self._receive_order()
 
     def has_server(self) -> bool:
         """Return True if a server runs. Thread-safe."""
@@ -98,6 +124,7 @@ class ServerRunner:
         return server is not None and server.returncode is None
 
     def on_signal(self, number: int, frame: object) -> None:
+        """Stop after SIGTERM. Pass any other signal on to the server."""
         if number == signal.SIGTERM:
             self._is_stopping = True
         elif self._server is not None:
@@ -106,7 +133,7 @@ class ServerRunner:
     def run(self) -> None:
         """Follow the orders until SIGTERM, or until the node must restart to change whether it can be the primary."""
         while True:
-            self._order = self._read_order()
+            self._order = self._receive_order()
             try:
                 if self._order.state == "serving":
                     self._serve()
@@ -123,11 +150,11 @@ class ServerRunner:
         """Stop the server, and wait for its exit. During a hold, the waiting room takes over."""
         order = self._order
         # This comes first, because the server accepts no request while it finishes its last ones.
-        self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
+        self.reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
         if order.state == "held":
-            self._room.open()
+            self.room.open()
         else:
-            self._room.release(has_server=False)
+            self.room.release(has_server=False)
         if order.state != "held" or order.reader == "none":
             self._end_reader()
         self._end(self._server)
@@ -143,39 +170,19 @@ class ServerRunner:
         self._write_state(self._order.state)
         self._sleep(math.inf)
 
-    def _read_order(self) -> Order:
-        # Other threads set both values. This one comes first, because `newest` is complete only once it is True.
-        is_known = self._peers.is_known
-        # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
-        newest = self._peers.newest
-        is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
-        generation = read_number(layout.GENERATION)
-        release = layout.CURRENT.resolve()
-        is_outdated = newest > generation
-        reader = read_text(layout.HOLD_READER)
-        if self._is_stopping:
-            return Order("stopped", release, generation)
-        if is_held:
-            if is_outdated and reader == "mount":
-                # A deploy that has lost this machine goes on to migrate, so old code must not read the mount.
-                reader = "none"
-            return Order("held", release, generation, reader)
-        has_started_outdated = "LITEFS_OUTDATED" in os.environ
-        if is_outdated != has_started_outdated:
-            # Only a restart changes whether the node can be the primary. The script `start` reads this file.
-            write_atomically(layout.NEWEST_GENERATION, str(newest))
+    def _receive_order(self) -> Order:
+        """Read the order. After SIGTERM, or after an order to stop, each further one is "stopped", too."""
+        order = read_order(self.peers)
+        if order.state == "stopped" and not self._is_stopping:
+            # The script `start` compares this file with the machine's own generation.
+            write_atomically(layout.NEWEST_GENERATION, str(self.peers.newest))
             self._is_stopping = True
-            return Order("stopped", release, generation)
-        if is_outdated:
-            return Order("outdated", release, generation)
-        if generation and is_known:
-            return Order("serving", release, generation, reader)
-        return Order("waiting", release, generation, reader)
+        return Order("stopped", order.release, order.generation) if self._is_stopping else order
 
     def _serve(self) -> None:
         """Keep a server of the ordered release running, until the order changes."""
         # Only this start is planned. A later one follows a failure, which lasts until a server runs.
-        self._reporter.set_server("starting", self._order.release, is_held=self._server is None)
+        self.reporter.set_server("starting", self._order.release, is_held=self._server is None)
         if self._server is None:
             if self._reader_source == "mount" and self._release != self._order.release:
                 # The reader's old code would see the migrations.
@@ -187,7 +194,7 @@ class ServerRunner:
                 self._announce_server()
                 self._wait_until(self._is_server_gone)
             else:
-                self._reporter.set_server("failed", self._order.release, is_held=False)
+                self.reporter.set_server("failed", self._order.release, is_held=False)
                 self._write_state("failed")
                 self._sleep(_RETRY_DELAY)
 
@@ -197,7 +204,7 @@ class ServerRunner:
             return True
         self._write_state("starting")
         try:
-            mount_shared(self._order.release, self._run_path)
+            mount_shared(self._order.release, self.run_path)
         except (OSError, SupervisorError) as error:
             logger.error("cannot mount the shared directories: %s", error)
             return False
@@ -211,8 +218,8 @@ class ServerRunner:
 
     def _announce_server(self) -> None:
         """Pass the waiting requests to the running server, and keep only the reader that the order wants."""
-        self._room.release(has_server=True)
-        self._reporter.set_server("serving", self._order.release, is_held=False)
+        self.room.release(has_server=True)
+        self.reporter.set_server("serving", self._order.release, is_held=False)
         if self._order.reader != "mount" or self._reader_source == "copy":
             self._end_reader()
         self._write_state("serving")
@@ -237,7 +244,8 @@ class ServerRunner:
 
     def _replace_server(self) -> bool:
         """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
-        process = self._start_gunicorn(self._order.release, self._second_socket, _SECOND_SOCKET, {"LISTEN_FDS": "2"})
+        variables = {"LISTEN_FDS": "2"}
+        process = self._start_gunicorn(self._order.release, self.second_socket, variables, descriptor=_SECOND_SOCKET)
         if process is None:
             return False
         self._end(self._server)
@@ -251,7 +259,7 @@ class ServerRunner:
         if source != self._reader_source and self._release is not None:
             path = layout.RUN / f"{source}.socket"
             process = self._start_reader(self._release, source, path)
-            self._room.reader = path if process else None
+            self.room.reader = path if process else None
             self._end(self._reader)
             self._reader = process
             self._reader_source = source
@@ -270,11 +278,11 @@ class ServerRunner:
             variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
         # This socket takes the place of systemd's, so the reader gets requests only from the waiting room.
         with _listen(socket_path) as listener:
-            return self._start_gunicorn(release, listener, _SOCKET, variables, layout.READER_SETTINGS)
+            return self._start_gunicorn(release, listener, variables, settings=layout.READER_SETTINGS)
 
     def _end_reader(self) -> None:
         layout.READER_STATUS.unlink(missing_ok=True)
-        self._room.reader = None
+        self.room.reader = None
         self._end(self._reader)
         self._reader = None
         self._reader_source = ""
@@ -283,8 +291,9 @@ class ServerRunner:
         self,
         release: Path,
         listener: socket.socket,
-        descriptor: int,
         variables: dict[str, str],
+        *,
+        descriptor: int = _SOCKET,
         settings: str = layout.SETTINGS_MODULE,
     ) -> subprocess.Popen[bytes] | None:
         """Start gunicorn with `listener` as this descriptor. Return it once it has loaded the site, or else None."""
@@ -293,7 +302,7 @@ class ServerRunner:
         # Each start has its own name, because a late worker of another start creates its file again.
         ready = layout.RUN / f"ready-{time.monotonic_ns()}"
         # Popen can neither renumber a descriptor nor put the child's pid into a variable. So a shell does both,
-        # and gets the listener as its stdin.
+        # and gets the listener as its stdin. It also sets the settings module, which `run` would overwrite.
         script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
         command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
         environment = without_site_variables() | variables | {"LITEFS_READY_FILE": str(ready)}
@@ -323,9 +332,9 @@ class ServerRunner:
         """Wait for the condition or the timeout. Raise _OrderChanged if the order changes first."""
         deadline = time.monotonic() + timeout
         while not condition() and time.monotonic() < deadline:
-            self._changes.wait(deadline - time.monotonic())
+            self.changes.wait(deadline - time.monotonic())
             self._ending = [process for process in self._ending if process.poll() is None]
-            if self._read_order() != self._order:
+            if self._receive_order() != self._order:
                 raise _OrderChanged
 
     def _write_state(self, state: str) -> None:
