@@ -75,12 +75,9 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
 def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploads: str = "database") -> None:
     """Make the changes that the machines and the local cluster share. The site's own objects stay as they are."""
     settings["DEBUG"] = False
-    settings["DATABASES"] = own = dict(settings.get("DATABASES", {}))
+    settings["DATABASES"] = dict(settings.get("DATABASES", {}))
     for alias, name in databases.items():
-        own[alias] = {**own.get(alias, {}), "NAME": name}
-        if not any(kind in own[alias].get("ENGINE", "") for kind in ("sqlite", "spatialite")):
-            own[alias]["OPTIONS"] = {}  # those of a database server
-        own[alias]["ENGINE"] = ENGINE
+        settings["DATABASES"][alias] = _as_replicated(settings["DATABASES"].get(alias, {}), name)
     middleware = list(settings.get("MIDDLEWARE", ()))
     settings["MIDDLEWARE"] = middleware if MIDDLEWARE in middleware else [MIDDLEWARE, *middleware]
     _install(settings, "litefs_django")
@@ -98,6 +95,14 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploa
         _store_uploads(settings, shares_media=False)
 
 
+def _as_replicated(database: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return a copy of an entry of DATABASES that uses the file `name` on LiteFS."""
+    replicated = {**database, "NAME": name, "ENGINE": ENGINE}
+    if not any(kind in database.get("ENGINE", "") for kind in ("sqlite", "spatialite")):
+        replicated["OPTIONS"] = {}  # those of a database server
+    return replicated
+
+
 def like(original: object, path: str) -> str | Path:
     """Return the path with the type of the setting that it replaces, because the site's code may rely on that."""
     return Path(path) if isinstance(original, Path) else path
@@ -109,7 +114,7 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
     A hint adds this call to a settings file that lacks `configure_machine`, or that replaces the default storage.
     """
     settings["LITEFS_SHARES_MEDIA_ROOT"] = media_root
-    middleware = [each for each in settings.get("MIDDLEWARE", ()) if each != _SHARED_STATIC]
+    middleware = [name for name in settings.get("MIDDLEWARE", ()) if name != _SHARED_STATIC]
     if MIDDLEWARE in middleware:
         middleware.insert(middleware.index(MIDDLEWARE) + 1, _SHARED_STATIC)
         settings["MIDDLEWARE"] = middleware
@@ -124,18 +129,22 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
 def shared_directories(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the path of each shared directory by its name. A relative path begins beside manage.py."""
     listed = settings.get("LITEFS_DEPLOY", {}).get("SHARED_DIRECTORIES", ())
-    paths = {os.path.normpath(each): each for each in listed if isinstance(each, str)}
+    paths = {os.path.normpath(path): path for path in listed if isinstance(path, str)}
     if settings.get("LITEFS_SHARES_MEDIA_ROOT"):
         paths[MEDIA] = os.fspath(settings["MEDIA_ROOT"])
     return paths
 
 
 def _is_shared(settings: Mapping[str, Any], path: str) -> bool:
-    return any(map(Path(os.path.abspath(path)).is_relative_to, _SharedDirectories(settings).values()))
+    absolute = Path(os.path.abspath(path))
+    return any(absolute.is_relative_to(directory) for directory in _SharedDirectories(settings).values())
 
 
 class _SharedDirectories(Mapping[str, str]):
-    """Reads the settings at each use, because the owner's own lines follow the call of `configure_machine`."""
+    """The value of LITEFS["SHARED_DIRECTORIES"]: the absolute path of each shared directory, by its name.
+
+    It reads the settings at each use, because the owner's own lines follow the call of `configure_machine`.
+    """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._settings = settings
@@ -152,7 +161,8 @@ class _SharedDirectories(Mapping[str, str]):
 
 def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
     """Give Django's own storage signed URLs. Without a shared MEDIA_ROOT, its files go into the database."""
-    settings["STORAGES"] = storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
+    storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
+    settings["STORAGES"] = storages
     if storages["default"]["BACKEND"] == global_settings.STORAGES["default"]["BACKEND"]:
         backend = SHARED_STORAGE if shares_media else STORAGE
         storages["default"] = {**storages["default"], "BACKEND": backend} if shares_media else {"BACKEND": backend}
@@ -162,6 +172,7 @@ def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
         if _is_installed(settings, "easy_thumbnails") and not has_own_place:  # it does not use the default storage
             storages.setdefault("easy_thumbnails", {"BACKEND": backend})
     elif not shares_media:
+        # The site has its own storage, and no MEDIA_ROOT that our views would serve.
         return
     _install(settings, "litefs_django.files")
     if settings["ROOT_URLCONF"] != _URLCONF:
@@ -169,7 +180,7 @@ def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
 
 
 def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the URLs of the environment file, which are secrets."""
+    """Return LITEFS["ALERTS"] with the URLs of the environment file. They are there because they are secrets."""
     alerts = {"MAIL_ADMINS": False, "URLS": [], **own}
     words = os.environ.get("LITEFS_ALERT_URLS", "").split()
     urls = [word.lstrip(",;") for word in words if word.strip(",;")]
@@ -188,4 +199,4 @@ def _install(settings: dict[str, Any], app: str) -> None:
 
 
 def _is_installed(settings: Mapping[str, Any], app: str) -> bool:
-    return app in {each.partition(".apps.")[0] for each in settings.get("INSTALLED_APPS", ())}
+    return app in {entry.partition(".apps.")[0] for entry in settings.get("INSTALLED_APPS", ())}

@@ -22,6 +22,7 @@ from pathlib import Path
 _COPIES = "litefs-copies"
 _WRITE_TIME = 1.0  # seconds in which a running Caddy finishes the files that it has begun
 _PEM = re.compile(rb"(-----BEGIN [A-Z ]+-----[A-Za-z0-9+/=\s]+-----END [A-Z ]+-----\s*)+")
+# The directories with keys, and the suffixes of the files that belong to each key.
 _KINDS = {
     "certificates/*/*": (".crt", ".key", ".json"),
     "acme/*/users/*": (".key", ".json"),
@@ -32,14 +33,17 @@ Group = list[Path]  # files that are only usable together, relative to the stora
 
 
 def repair(storage: Path, *, is_starting: bool) -> None:
+    """Replace damaged files by their copies, or else remove them. Unless it `is_starting`, Caddy may be writing."""
     copies = storage / _COPIES
-    notes = [[path.relative_to(storage)] for path in (*storage.glob("locks/*.lock"), *storage.glob("*.json"))]
-    damaged = [group for group in (*_groups(storage), *notes) if not _is_usable(storage, group)]
+    single_files = [*storage.glob("locks/*.lock"), *storage.glob("*.json")]
+    groups = [*_groups(storage), *([path.relative_to(storage)] for path in single_files)]
+    damaged = [group for group in groups if not _is_usable(storage, group)]
     if is_starting:
         shutil.rmtree(storage / "locks", ignore_errors=True)
     elif damaged:
         time.sleep(_WRITE_TIME)
     for group in damaged:
+        # Meanwhile, Caddy may have finished the files, or they may have been removed.
         if _is_usable(storage, group) or not _read(storage, group):
             continue
         if _is_usable(copies, group):
@@ -57,6 +61,7 @@ def repair(storage: Path, *, is_starting: bool) -> None:
 
 
 def update_copies(storage: Path) -> None:
+    """Copy each usable group that has changed, and remove the copies of the groups that are gone."""
     copies = storage / _COPIES
     groups = list(_groups(storage))
     for group in list(_groups(copies)):
@@ -76,6 +81,7 @@ def update_copies(storage: Path) -> None:
 
 
 def _groups(root: Path) -> Iterator[Group]:
+    """Yield each group of which at least one file exists."""
     for pattern, suffixes in _KINDS.items():
         files = (path.relative_to(root) for path in root.glob(f"{pattern}/*") if path.suffix in suffixes)
         for first in sorted({path.with_suffix(suffixes[0]) for path in files}):
@@ -83,6 +89,7 @@ def _groups(root: Path) -> Iterator[Group]:
 
 
 def _is_usable(root: Path, group: Group) -> bool:
+    """Return True if all files exist and are complete, and a certificate matches its key."""
     try:
         for name in group:
             content = (root / name).read_bytes()

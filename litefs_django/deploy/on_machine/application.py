@@ -1,15 +1,19 @@
-"""The site's application for gunicorn, which gets its requests from Caddy through a Unix socket.
+"""Wraps the site's WSGI or ASGI application for gunicorn. templates/gunicorn.conf.py-tpl calls `wsgi` or `asgi`.
 
-Caddy sends the address of its peer as X-Forwarded-For, and the peer's own X-Forwarded-For as Proxied.
+Requests come from Caddy through a Unix socket, which has no client address. Caddy sends the address of its peer as
+X-Forwarded-For, and the peer's own X-Forwarded-For as Proxied. The wrapper gives the site the visitor's address
+instead. It also refuses a request that has waited in the socket for too long.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +33,13 @@ from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
-from litefs_django.deploy.on_machine.client_address import Proxies
 from litefs_django.deploy.on_machine.site_log import print_warnings
 
 _FORWARDED_FOR = b"x-forwarded-for"
 _PROXIED = b"proxied"
 _HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
+# Like 192.0.2.1:443, [2001:db8::1] or [2001:db8::1]:443.
+_WITH_PORT = re.compile(r"([\d.]+):\d+|\[(.+)\](?::\d+)?")
 
 
 def post_worker_init(worker: object) -> None:
@@ -44,9 +49,9 @@ def post_worker_init(worker: object) -> None:
 
 
 def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
-    """Return the WSGI application at the dotted `path`, which gets the visitor's address and no expired request."""
-    site = _prepare(import_application(path))
-    proxies = Proxies(trusted_proxies)
+    """Load the WSGI application at the dotted `path`, and return its wrapper."""
+    site = _load(path)
+    proxies = _trusted_networks(trusted_proxies)
 
     def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
@@ -54,7 +59,7 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
             return [NOT_SAVED]
         peer = environ.get("HTTP_X_FORWARDED_FOR", "")
         chain = environ.pop("HTTP_PROXIED", "")
-        client = proxies.client(peer, chain)
+        client = _client_address(peer, chain, proxies)
         environ["REMOTE_ADDR"] = client
         if "HTTP_X_FORWARDED_FOR" in environ:
             environ["HTTP_X_FORWARDED_FOR"] = client
@@ -64,9 +69,9 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
 
 
 def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
-    """Return the ASGI application at the dotted `path`, which gets the visitor's address and no expired request."""
-    site = _prepare(import_application(path))
-    proxies = Proxies(trusted_proxies)
+    """Load the ASGI application at the dotted `path`, and return its wrapper."""
+    site = _load(path)
+    proxies = _trusted_networks(trusted_proxies)
 
     async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         headers = dict(scope.get("headers", ()))
@@ -77,7 +82,7 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
             return
         peer = headers.get(_FORWARDED_FOR, b"").decode("latin-1")
         chain = headers.get(_PROXIED, b"").decode("latin-1")
-        client = proxies.client(peer, chain)
+        client = _client_address(peer, chain, proxies)
         site_headers = []
         for name, value in scope.get("headers", ()):
             if name == _FORWARDED_FOR:
@@ -101,8 +106,9 @@ def import_application(path: str) -> Any:
     return import_string(path)
 
 
-def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
-    """Check the loaded site, and send its errors to the journal."""
+def _load(path: str) -> Any:
+    """Import and check the site's application, and send its errors to the journal."""
+    site = import_application(path)
     # server.py sets this variable for a server that must not write. Only reader_settings.py ensures that.
     is_reader = "LITEFS_COPY_PATH" in os.environ
     if is_reader and not any(name.endswith(".ReadOnlyMiddleware") for name in settings.MIDDLEWARE):
@@ -117,6 +123,7 @@ def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
 def _log_failing_error_page(**kwargs: object) -> None:
     """Log why a page like 404.html cannot be rendered. Django logs only the status 500."""
     error = cause = sys.exception()
+    # Django renders these pages while it handles the view's exception, so that is in the context of the error.
     while cause is not None and not isinstance(cause, Http404 | PermissionDenied | BadRequest | SuspiciousOperation):
         cause = cause.__context__
     if cause is not None:
@@ -125,4 +132,43 @@ def _log_failing_error_page(**kwargs: object) -> None:
 
 def _has_expired(start: str) -> bool:
     """Return True for a request whose visitor has given up. It must not write when the server is back, hours later."""
+    # Caddy's X-Request-Start is rounded down to whole seconds.
     return start.isdecimal() and time.time() > int(start) + MAX_WAIT + 1
+
+
+def _trusted_networks(proxies: Sequence[str]) -> list[IPv4Network | IPv6Network]:
+    # Caddy passes a proxy's plain HTTP to its own port 443, so this machine is one of the proxies.
+    return [ip_network(proxy) for proxy in (*proxies, "127.0.0.1")] if proxies else []
+
+
+def _client_address(peer: str, chain: str, proxies: Sequence[IPv4Network | IPv6Network]) -> str:
+    """Return the visitor's address. `peer` has connected to Caddy, and has sent `chain` as X-Forwarded-For.
+
+    Each proxy appends its own peer. So any entry before the last untrusted address may be forged.
+    """
+    client = _parse_address(peer) if proxies else None
+    if client is None:
+        return peer or "127.0.0.1"
+    for entry in reversed(chain.split(",")):
+        is_trusted = any(client in network for network in proxies)
+        if not is_trusted:
+            break
+        sender = _parse_address(entry)
+        if sender is None:
+            break
+        client = sender
+    return str(client)
+
+
+def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
+    """Return the address without its port and its zone (%eth0), or None if it is invalid."""
+    text = text.strip()
+    if match := _WITH_PORT.fullmatch(text):
+        text = match[1] or match[2]
+    try:
+        address = ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address

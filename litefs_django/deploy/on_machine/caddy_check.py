@@ -12,11 +12,12 @@ from cryptography import x509
 
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.machine_files import read_text
 
 _TIMEOUT = 2.0  # seconds
-_CERTIFICATE_INTERVAL = 60.0
+_CERTIFICATE_INTERVAL = 60.0  # until a good certificate is checked again
 _LAST_PART = 1 / 6  # of a certificate's lifetime; Caddy renews it when a third is left
-_MAX_NOTICE = timedelta(days=14)
+_MAX_NOTICE = timedelta(days=14)  # a certificate with more time left is never reported
 
 
 class CaddyCheck:
@@ -24,12 +25,13 @@ class CaddyCheck:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._good_until: dict[str, float] = {}
+        self._good_until: dict[str, float] = {}  # by domain, in the time of time.monotonic()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE  # the site may have its own authority
 
     def problems(self, domains: Sequence[str]) -> list[Problem]:
+        """Connect to Caddy, and return the problems of Caddy itself, or else those of these domains."""
         try:
             socket.create_connection(("127.0.0.1", layout.PROXY_PORT), _TIMEOUT).close()
         except TimeoutError:
@@ -40,12 +42,12 @@ class CaddyCheck:
         due = [domain for domain in domains if time.monotonic() >= self._good_until.get(domain, 0.0)]
         problems = []
         for domain in due:
-            if fault := self._find_fault(domain):
+            if fault := self._check_certificate(domain):
                 problems.append(Rule.CERTIFICATE_EXPIRES.problem(fault, self._node))
         return problems
 
-    def _find_fault(self, domain: str) -> str:
-        """Return a sentence about the domain's certificate, or "" if no fault is known."""
+    def _check_certificate(self, domain: str) -> str | None:
+        """Fetch the domain's certificate, and return its fault, if any. After a good one, postpone the next check."""
         try:
             with (
                 socket.create_connection(("127.0.0.1", layout.PUBLIC_PORT), _TIMEOUT) as plain,
@@ -53,9 +55,10 @@ class CaddyCheck:
             ):
                 certificate = x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
         except ssl.SSLError:
-            return f"Caddy has no certificate for {domain}." if _is_public(domain) else ""
+            return f"Caddy has no certificate for {domain}." if _is_public(domain) else None
         except OSError:
-            return ""
+            # A failed connection says nothing about the certificate.
+            return None
         now = datetime.now(UTC)
         end = certificate.not_valid_after_utc
         lifetime = end - certificate.not_valid_before_utc
@@ -63,13 +66,9 @@ class CaddyCheck:
             verb = "expires" if now < end else "expired"
             return f"The certificate of {domain} {verb} on {end:%Y-%m-%d %H:%M} UTC."
         self._good_until[domain] = time.monotonic() + _CERTIFICATE_INTERVAL
-        return ""
+        return None
 
 
 def _is_public(domain: str) -> bool:
-    """Return False for a new domain until the last step of its deploy."""
-    try:
-        caddyfile = layout.PUBLIC_CADDYFILE.read_text("utf-8")
-    except FileNotFoundError:
-        return False
-    return f"https://{domain}" in caddyfile.split()
+    """Return True if Caddy serves the domain to visitors. For a new one, that is the last step of its deploy."""
+    return f"https://{domain}" in read_text(layout.PUBLIC_CADDYFILE).split()

@@ -19,7 +19,7 @@ _READ_SIZE = 64 * 1024  # bytes
 
 
 class Changes:
-    """Watches the directories of `files`, which need not exist. Read the files after each `wait`."""
+    """Watches the directories of `files`, which need not exist, for the rest of the process's life."""
 
     def __init__(self, *files: Path) -> None:
         self._directories = {file.parent for file in files}
@@ -48,11 +48,6 @@ class Changes:
             os.read(descriptor, _READ_SIZE)
         # A missing directory may exist now.
         self._is_watching = self._watch()
-
-    def close(self) -> None:
-        for descriptor in (self._reader, self._writer, self._inotify):
-            if descriptor is not None:
-                os.close(descriptor)
 
     def _watch(self) -> bool:
         """Watch all directories. Return False if the user has reached a limit of inotify, or may not list one."""

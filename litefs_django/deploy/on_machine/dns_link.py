@@ -1,4 +1,7 @@
-"""Connects the node with the DNS service, which runs as another user (../records/DESIGN.md)."""
+"""Connects the node with the DNS service, which runs as another user (../records/DESIGN.md).
+
+The two exchange files. The node writes a *briefing*, and reads the service's *state*.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,16 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.records.files import Briefing, State
 
 _TIMEOUT = 1.0  # seconds
-_BRIEFING_LIFETIME = 8.0
-_RESTART_TIME = 10.0
+_BRIEFING_LIFETIME = 8.0  # the permission to change records ends by itself if this process stops
+_RESTART_TIME = 10.0  # without a state, after which the service counts as stopped
 _FIX = "Deploy again. If that does not help, read `litefs_deploy logs`."
 
 
 def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
-    """Return True on the primary. If a majority is up but has no primary, its first node with data takes the job."""
+    """Return True if this node may change the records.
+
+    That is the primary. If a majority is up but has no primary, it is the majority's first node with data.
+    """
     lease = status.lease
     if lease is None or lease.leader is None or "LITEFS_OUTDATED" in os.environ:
         return False
@@ -34,10 +40,12 @@ def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
 
 
 class DnsLink:
+    """The node's side of the exchange. reporter.py calls `update` regularly."""
+
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
         self._machines: dict[str, RepeatedChecks] = {}
-        self._seen_at = time.monotonic()
+        self._seen_at = time.monotonic()  # the last time at which the service ran, or was not installed
 
     def update(self) -> list[Problem]:
         """Brief the service, and return its problems."""
@@ -67,6 +75,7 @@ class DnsLink:
         ).write_to(layout.DNS_BRIEFING)
 
     def _ask(self, name: str) -> State | None:
+        """Return the state of another machine's service, or None without a valid answer."""
         if name not in self._machines:
             self._machines[name] = RepeatedChecks(self._config.applications[name], self._config.https_identity)
         try:

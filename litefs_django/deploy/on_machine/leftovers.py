@@ -1,4 +1,8 @@
-"""Finds what a migration that this release lacks has left in a database (../DESIGN.md, "Migrations that stay")."""
+"""Finds what a migration that this release lacks has left in a database (../DESIGN.md, "Migrations that stay").
+
+A rollback leaves additions applied, so a database can have columns that no model of this release knows. To change a
+table, Django copies it with only the columns of its model. That would silently erase such a *leftover* column.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class _Field(NamedTuple):
 
 
 class Leftovers:
-    """The database as it is now. `known` are the names of this release's migrations.
+    """Compares a database, as it is now, with the `known` names of this release's migrations.
 
     `unknown` has the applied or begun migrations of this release's apps that the release lacks.
     """

@@ -1,4 +1,8 @@
-"""The migrations between two releases, and whether the older one can run again after them."""
+"""The migrations between two releases, and whether the older one can run again after them.
+
+An *addition* is a migration after which older code still reads and writes its tables. A rollback leaves the later
+migrations applied if all are additions. Otherwise it unapplies all of them (unapplying.py).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from litefs_django.deploy.on_machine.leftovers import Leftovers
 
 _UPLOADS_MIGRATION = "litefs_files.0001_initial"
 
-# Operations after which older code still reads and writes its tables.
+# The operations that are additions with any arguments.
 _ADDITIONS = (
     operations.AddIndex,
     operations.AlterModelManagers,
@@ -42,6 +46,7 @@ def known_migrations() -> list[str]:
 
 
 def pending_migrations(alias: str) -> list[Migration]:
+    """Return the migrations that `migrate` would apply to this database, in order."""
     executor = MigrationExecutor(connections[alias])
     return [migration for migration, _ in executor.migration_plan(executor.loader.graph.leaf_nodes())]
 
@@ -72,7 +77,7 @@ class WayBack(MigrationExecutor):
             self.loader = _SplittingLoader(connection, to_split)
 
     def _can_split(self, squashed: Migration) -> bool:
-        """Return True if it replaces migrations of both releases, and their files are still there."""
+        """Return True if it squashes migrations of both releases, and their files still allow unapplying only some."""
         are_known = [".".join(key) in self._known for key in squashed.replaces]
         is_mixed = any(are_known) and not all(are_known)
         has_files = all(tuple(key) in self.loader.disk_migrations for key in squashed.replaces)

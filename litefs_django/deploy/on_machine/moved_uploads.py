@@ -1,4 +1,8 @@
-"""Moves uploads from the site's database into the shared MEDIA_ROOT. Each step can run again."""
+"""Moves uploads from the site's database into the shared MEDIA_ROOT (../DESIGN.md, "Shared files").
+
+Each step can run again: the directory stores a *mark* with each copied file, which names the file's row. A *marker* is
+a row that keeps the name of a deleted upload in use. It becomes a mark, too.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,6 @@ import re
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -26,9 +29,13 @@ from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry
 
 _BATCH = 500  # markers in one transaction
-_NAME_MAX = 255  # bytes
-_MAX_LISTED = 10
+_NAME_MAX = 255  # bytes in each part of a path
+_MAX_LISTED = 10  # failures in the message
 _ROW = "row "  # begins the mark of a copied file: "row KEY TIME NAME"
+
+
+class _NotMovable(Exception):
+    """The owner must rename or delete this upload. The argument is the reason."""
 
 
 def size_of_uploads() -> int | None:
@@ -52,10 +59,13 @@ def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
         replaceable = _names_in(marks)
         for file in _rows().exclude(name=None).exclude(name__startswith=DELETED).order_by("pk"):
             mark = f"{_ROW}{file.pk} {file.created.timestamp()} {file.name}"
-            if mark not in marks:
-                problem = _copy(store, file, mark, may_replace=is_restored or file.name in replaceable)
-                failures += [f"{file.name!r}: {problem}"] if problem else []
-                copied += 1
+            if mark in marks:
+                continue
+            try:
+                _copy(store, file, mark, may_replace=is_restored or file.name in replaceable)
+            except _NotMovable as reason:
+                failures.append(f"{file.name!r}: {reason}")
+            copied += 1
         if is_in_use:
             _remove_deleted(store)
     except OSError as error:
@@ -87,6 +97,7 @@ def delete_uploads() -> int:
 
 
 def _rows() -> Any:
+    """Return a QuerySet of all uploads and markers. It is empty if the site has never had their table."""
     model = apps.get_model("litefs_files", "MediaFile")
     has_table = model._meta.db_table in connections[router.db_for_write(model)].introspection.table_names()
     return model._default_manager.all() if has_table else model._default_manager.none()
@@ -98,44 +109,51 @@ def _has_mark(store: Store, mark: str) -> bool:
 
 def _copy_markers(store: Store) -> None:
     names = list(_rows().filter(name__startswith=DELETED).values_list("name", flat=True))
-    missing: Iterator[str] = (name for name in names if not _has_mark(store, name))
+    missing = (name for name in names if not _has_mark(store, name))
     while batch := list(islice(missing, _BATCH)):
         store.change("add_marks", batch)
 
 
-def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
-    """Copy one upload. Return "", or the reason why it cannot be copied."""
+def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> None:
+    """Copy one upload, unless the site has just deleted it. Raise _NotMovable."""
     name = _name_on_disk(file.name)
-    parts = name.split("/")
-    if not {"", ".", ".."}.isdisjoint(parts) or "\0" in name or any(len(it.encode()) > _NAME_MAX for it in parts):
-        return "this name is not valid on a disk"
+    if not _is_valid_on_disk(name):
+        raise _NotMovable("this name is not valid on a disk")
     if name != file.name and _rows().filter(name=name).exists():
-        return f"its name on a disk, {name!r}, belongs to another upload"
-    entry = Entry(stat.S_IFREG | 0o644, file.size, int(file.created.timestamp() * 1e9), 0, None)
+        raise _NotMovable(f"its name on a disk, {name!r}, belongs to another upload")
+    created_ns = int(file.created.timestamp() * 1e9)
+    entry = Entry(stat.S_IFREG | 0o644, file.size, modified=created_ns, changed=0, content=None)
+    # That module can only be imported if its app is installed.
+    open_file = import_string("litefs_django.files.storage.open_file")
     with tempfile.TemporaryFile() as copy:
         try:
-            with import_string("litefs_django.files.storage.open_file")(file) as content:
+            with open_file(file) as content:
                 shutil.copyfileobj(content, copy)
-        except FileNotFoundError:
+        except FileNotFoundError as error:
             if _rows().filter(pk=file.pk, name=file.name).exists():
-                return "a part of it is missing"
-            return ""  # the site has just deleted it
+                raise _NotMovable("a part of it is missing") from error
+            return
         copy.seek(0)
         other = None if may_replace else copying.stored_digest(store, f"/{name}")
         if other and other != hashlib.file_digest(copy, "sha256").digest():
-            return "the shared directory has another file with this name"
+            raise _NotMovable("the shared directory has another file with this name")
         try:
             copying.put(store, name, copy, entry, replaces=None, mark=mark)
         except OSError as error:
             if error.errno not in (errno.EISDIR, errno.ENOTDIR, errno.EFBIG):
                 raise
-            return str(error.strerror)
-    return ""
+            raise _NotMovable(error.strerror) from error
 
 
 def _name_on_disk(name: str) -> str:
-    """Machine format 7 and older store a name like "a//b" as it is. The view redirects its URL."""
+    """Join repeated slashes. Machine format 7 and older store a name like "a//b", whose URL the view redirects."""
     return re.sub("/+", "/", name)
+
+
+def _is_valid_on_disk(name: str) -> bool:
+    if "\0" in name:
+        return False
+    return all(part not in ("", ".", "..") and len(part.encode()) <= _NAME_MAX for part in name.split("/"))
 
 
 def _row_marks(store: Store) -> set[str]:
@@ -145,10 +163,11 @@ def _row_marks(store: Store) -> set[str]:
 
 
 def _names_in(marks: set[str]) -> set[str]:
-    return {mark.split(" ", 3)[3] for mark in marks}
+    return {mark.split(" ", maxsplit=3)[-1] for mark in marks}
 
 
 def _remove_deleted(store: Store) -> None:
+    """Remove the copies of the uploads that the site has deleted since they were copied."""
     stored = set(_rows().values_list("name", flat=True))
     for name in _names_in(_row_marks(store)) - stored:
         path = f"/{_name_on_disk(name)}"

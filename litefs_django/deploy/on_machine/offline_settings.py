@@ -1,4 +1,7 @@
-"""The machines' settings without LiteFS: the databases are plain files in the directory LITEFS_OFFLINE_PATH."""
+"""The machines' settings without LiteFS: the databases are plain files in the directory LITEFS_OFFLINE_PATH.
+
+The checks, BUILD, the rehearsal and the tasks on exported databases use this module as DJANGO_SETTINGS_MODULE.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ def _load() -> dict[str, Any]:
 
 
 def _connect(*args: Any, **kwargs: Any) -> Any:
+    """Open a connection, as the `factory` of sqlite3.connect()."""
     from litefs_django.deploy.on_machine.refusing import RefusingConnection  # its imports read the settings
 
     return RefusingConnection(*args, **kwargs)
@@ -45,6 +49,7 @@ def _as_offline(online: dict[str, Any]) -> dict[str, Any]:
 _site = _load()
 globals().update(_site)
 
+# The replaced values, for code that describes or imitates the deployed site.
 ONLINE_LITEFS = _site.get("LITEFS")
 ONLINE_NAMES = {alias: database.get("NAME") for alias, database in _site["DATABASES"].items()}
 

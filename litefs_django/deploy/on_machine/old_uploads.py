@@ -1,4 +1,7 @@
-"""Imports the uploads that site_files/uploads.py has packed."""
+"""Imports uploads into the database that earlier releases have stored on a machine's disk.
+
+site_files/uploads.py finds and packs them, and explains the ledger. machine.sh unpacks them on the primary.
+"""
 
 from __future__ import annotations
 

@@ -10,21 +10,23 @@ from typing import Any
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 
-_module = import_module(layout.SETTINGS_MODULE)
-_site: dict[str, Any] = {name: value for name, value in vars(_module).items() if name.isupper()}
+
+def _with_copy(database: dict[str, Any]) -> dict[str, Any]:
+    """Return an entry of DATABASES that reads the database's copy, if there is one."""
+    directory = os.environ.get("LITEFS_COPY_PATH")
+    if directory and database.get("NAME"):
+        # A deploy copies only the databases that will change. The others are read from the mount.
+        copy = Path(directory, Path(database["NAME"]).name)
+        if exists(copy):
+            return {**database, "LITEFS_COPY": copy}
+    return dict(database)
+
+
+_site = {name: value for name, value in vars(import_module(layout.SETTINGS_MODULE)).items() if name.isupper()}
 globals().update(_site)
 
 MIDDLEWARE = [
     "litefs_django.forwarding.read_only.ReadOnlyMiddleware",
     *(name for name in _site["MIDDLEWARE"] if name != "litefs_django.middleware.LiteFSMiddleware"),
 ]
-
-DATABASES = {alias: dict(database) for alias, database in _site["DATABASES"].items()}
-if _directory := os.environ.get("LITEFS_COPY_PATH"):
-    for _database in DATABASES.values():
-        if not _database.get("NAME"):
-            continue
-        # A deploy copies only the databases that will change. The others are read from the mount.
-        _copy = Path(_directory, Path(_database["NAME"]).name)
-        if exists(_copy):
-            _database["LITEFS_COPY"] = _copy
+DATABASES = {alias: _with_copy(database) for alias, database in _site["DATABASES"].items()}

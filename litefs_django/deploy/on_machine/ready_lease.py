@@ -1,4 +1,8 @@
-"""Checks the readiness of this machine's server, for the Caddys of all machines (../DESIGN.md, "The short way")."""
+"""Checks the readiness of this machine's server, for the Caddys of all machines (../DESIGN.md, "The short way").
+
+The result is a *lease*: a directory with one empty file for each Unix time at which the server counts as ready. Caddy
+looks for the file of the current second. Only the next seconds have one, so the lease expires if this process hangs.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ _REQUEST = b"GET /litefs/readiness HTTP/1.1\r\nHost: localhost\r\nPrefer: return
 
 
 class ReadyLease:
-    """Keeps a file in `directory` whose name is the current Unix time, while the socket `server` reports readiness."""
+    """Keeps the lease in `directory`, for as long as the server at the Unix socket `server` is ready."""
 
     def __init__(self, directory: Path, server: Path, has_server: Callable[[], bool]) -> None:
         self._directory = directory
@@ -39,8 +43,8 @@ class ReadyLease:
         self._lock = threading.Lock()
         self._loop = Loop("ready-lease", self.check, _INTERVAL)
 
-    def start(self) -> Loop:
-        return self._loop.start()
+    def start(self) -> None:
+        self._loop.start()
 
     def check(self) -> None:
         """Ask the server for its readiness, and update the files. Without a server, the lease ends."""
@@ -118,7 +122,7 @@ class ReadyLease:
 
 
 def _ends_promptly(connection: socket.socket) -> bool:
-    """Wait for the end of the response, without waking up for each of its parts."""
+    """Return True if the response is complete within `_PROMPT`. This does not wake up for each of its parts."""
     poll = select.poll()
     poll.register(connection, select.POLLRDHUP)
     return bool(poll.poll(1000 * _PROMPT))

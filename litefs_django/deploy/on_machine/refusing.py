@@ -1,4 +1,7 @@
-"""A connection to a plain copy that refuses the same statements as the backend on LiteFS. For the rehearsal."""
+"""A connection to a plain copy of a database that refuses the same statements as the backend on LiteFS.
+
+The rehearsal uses it. So a migration with such a statement fails on the copy, before it can fail on the site's data.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ from litefs_django.db.backends.sqlite3.statement_checks import check_statement
 
 
 class RefusingConnection(sqlite3.Connection):
-    """A connection with the attributes of GuardedConnection that `check_statement` uses."""
+    """Passes each statement to the backend's `check_statement`.
+
+    That function expects a GuardedConnection, which needs LiteFS. So this class imitates the attributes that it reads.
+    """
 
     is_writable = True
     autocommit: Any = GuardedConnection.autocommit
@@ -58,6 +64,8 @@ class RefusingConnection(sqlite3.Connection):
 
 
 class _Cursor(sqlite3.Cursor):
+    """Lets the connection check each statement that may write."""
+
     connection: RefusingConnection
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
@@ -80,4 +88,4 @@ class _Cursor(sqlite3.Cursor):
 
 
 class _DjangoCursor(SQLiteCursorWrapper, _Cursor):
-    pass
+    """Converts Django's placeholders, and then checks the statement."""

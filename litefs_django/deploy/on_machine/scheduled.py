@@ -1,4 +1,7 @@
-"""The runs of the scheduled commands on this machine. templates/scheduled.service writes the records."""
+"""The runs of the scheduled commands on this machine. templates/scheduled.service writes the records.
+
+A record is a file with the unit's name. It has a version, systemd's result and the exit status, like "1 exit-code 2".
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ class Run(NamedTuple):
 
 
 def last_runs(units: Iterable[str]) -> Iterator[Run]:
+    """Yield the last run of each of these units that has a record."""
     for unit in units:
         path = layout.SCHEDULED / unit
         try:
@@ -84,6 +88,7 @@ def _is_overdue(unit: str, began: int) -> bool:
 
 @lru_cache
 def _next_run(when: str, after: int) -> float:
+    """Return the first Unix time after `after` that matches the OnCalendar expression, or infinity."""
     command = ["systemd-analyze", "calendar", f"--base-time=@{after}", "--", when]
     result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
     found = parse_next_run(result.stdout)

@@ -16,6 +16,8 @@ from litefs_django.deploy.on_machine.site_files.unshared import below_static
 
 
 class SharedStaticFiles(MiddlewareMixin):
+    """The middleware, which node_settings.py installs."""
+
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         names = below_static(settings.LITEFS_DEPLOY.get("SHARED_DIRECTORIES", ()))  # type: ignore[misc]
         if not names:
@@ -24,6 +26,7 @@ class SharedStaticFiles(MiddlewareMixin):
         self._prefixes = tuple(f"{settings.STATIC_URL}{name}/".lower() for name in names)  # Caddy ignores the case
 
     def process_request(self, request: HttpRequest) -> HttpResponseBase | None:
-        if request.path.lower().startswith(self._prefixes):
-            return serve(request, request.path[len(settings.STATIC_URL or "") :], settings.STATIC_ROOT)
-        return None
+        if not request.path.lower().startswith(self._prefixes):
+            return None
+        name = request.path[len(settings.STATIC_URL or "") :]
+        return serve(request, name, settings.STATIC_ROOT)

@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -37,8 +36,10 @@ workers.main()
 @pytest.fixture
 def changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Changes]:
     monkeypatch.setattr(module, "_LONGEST_SLEEP", 3600)
-    with closing(Changes(tmp_path / "later/file")) as changes:
-        yield changes
+    changes = Changes(tmp_path / "later/file")
+    yield changes
+    for descriptor in filter(None, (changes._reader, changes._writer, changes._inotify)):
+        os.close(descriptor)
 
 
 def test_each_change_ends_one_wait(changes: Changes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
