@@ -9,9 +9,9 @@ import re
 import tarfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 from litefs_django.deploy.on_machine.site_files.moving import digest, place, stream_digest, walk
 
@@ -76,11 +76,12 @@ def store(path: Path, directory: Path, name: str) -> None:
             return
 
 
-class Manifest(NamedTuple):
+@dataclass(frozen=True)
+class Manifest:
     """The fields of release.json that concern the site's files (packing/release.py). Machine format 3 has none."""
 
     directories: Sequence[str] = ()
-    shared: Mapping[str, str] = {}
+    shared: Mapping[str, str] = field(default_factory=dict)
     uploads: str = ""
     not_uploads: Sequence[str] = ()
 
@@ -98,8 +99,8 @@ class InstalledRelease:
 
     @cached_property
     def manifest(self) -> Manifest:
-        fields = json.loads((self.path / "release.json").read_bytes())
-        return Manifest(**{name: fields[name] for name in Manifest._fields if name in fields})
+        content = json.loads((self.path / "release.json").read_bytes())
+        return Manifest(**{wanted.name: content[wanted.name] for wanted in fields(Manifest) if wanted.name in content})
 
     @cached_property
     def installed(self) -> dict[str, str]:
