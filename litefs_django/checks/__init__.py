@@ -10,7 +10,6 @@ from litefs_django.checks import (  # noqa: F401  # registers the checks
     alerts,
     caches_sessions_uploads,
     configuration,
-    files_app,
     forwarding,
     machine,
     other_packages,

@@ -1,10 +1,10 @@
-"""The decorator that registers a check, and the conditions under which checks run."""
+"""The decorators that register a check, and the conditions under which checks run."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from functools import update_wrapper
+from functools import update_wrapper, wraps
 from typing import Any, TypeVar
 
 from django.core.checks import CheckMessage, Error, register
@@ -17,6 +17,7 @@ from litefs_django._litefs.errors import SettingProblem, SettingsError
 from litefs_django._litefs.system.mount_table import is_mounted
 
 T = TypeVar("T")
+Warnings = TypeVar("Warnings", bound=Callable[[], Iterable[CheckMessage]])
 
 TAG = "litefs"
 
@@ -33,9 +34,22 @@ def check(
         @register(TAG, f"litefs_{subject}", deploy=deploy)
         def run(app_configs: object, **kwargs: Any) -> list[CheckMessage]:
             found = given()
-            return list(function(found)) if found and (sys.platform == "linux" or not linux_only) else []
+            if not found or (linux_only and sys.platform != "linux"):
+                return []
+            return list(function(found))
 
         return update_wrapper(run, function)
+
+    return decorate
+
+
+def also_check(subject: str, given: Callable[[], object], *, deploy: bool = False) -> Callable[[Warnings], Warnings]:
+    """Like `check`, but leave the function unchanged: a deploy and `litefs_check --site` call it without LiteFS."""
+
+    def decorate(function: Warnings) -> Warnings:
+        register_check = check(subject, given, deploy=deploy)
+        register_check(wraps(function)(lambda found: function()))
+        return function
 
     return decorate
 

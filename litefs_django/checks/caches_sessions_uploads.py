@@ -24,29 +24,33 @@ from django.db.models import FileField
 from django.utils.module_loading import import_string
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.base import also_check, check, cluster_settings, valid_settings
 from litefs_django.checks.configuration import engine_hint, other_sqlite_files
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT, Setup, current_setup, nodes_litefs
 from litefs_django.checks.uses import cache_user
 
-
-@check("project", cluster_settings, deploy=True)
-def check_caches(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return cache_warnings()
+_FILES_APP = "litefs_django.files"
 
 
-@check("project", cluster_settings)
-def check_sessions(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return session_warnings()
+def _aliases_of_files_app() -> list[str]:
+    entries = settings.STORAGES.items()
+    return [alias for alias, entry in entries if entry.get("BACKEND", "").startswith(f"{_FILES_APP}.")]
 
 
-@check("project", cluster_settings, deploy=True)
-def check_uploads(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return upload_warnings()
+@check("project", _aliases_of_files_app)
+def check_files_app(aliases: list[str]) -> Iterator[CheckMessage]:
+    """Report a storage of this package without the app that has its tables (E060)."""
+    if not apps.is_installed(_FILES_APP):
+        yield Error(
+            f'STORAGES["{aliases[0]}"]: The storage needs the app {_FILES_APP}.',
+            hint=f'Add "{_FILES_APP}" to INSTALLED_APPS.',
+            id="litefs_django.E060",
+        )
 
 
 @check("project", valid_settings)
 def check_shared_databases(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Report an SQLite file in a shared directory (E061)."""
     for alias, database in other_sqlite_files().items():
         if is_shared(database["NAME"]):
             yield Error(
@@ -57,8 +61,9 @@ def check_shared_databases(configured: LiteFSSettings) -> Iterator[CheckMessage]
             )
 
 
+@also_check("project", cluster_settings, deploy=True)
 def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
-    """Warn about local caches that the site uses. With `has_one_node`, only those that processes do not share."""
+    """Warn about local caches that the site uses (W004). With `has_one_node`, only about those of one process."""
     for alias, backend in _local_caches(has_one_node).items():
         user = cache_user(alias)
         if not user:
@@ -74,7 +79,9 @@ def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
         )
 
 
+@also_check("project", cluster_settings)
 def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
+    """Warn about sessions that only one node has (W005). With `has_one_node`, only about those of one process."""
     if problem := _session_problem(has_one_node):
         yield Warning(
             f"SESSION_ENGINE: {settings.SESSION_ENGINE!r} {problem}",
@@ -84,9 +91,11 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
         )
 
 
+@also_check("project", cluster_settings, deploy=True)
 def upload_warnings() -> Iterator[CheckMessage]:
+    """Warn about storages whose files only one node has (W006)."""
     keys = _free_directory_names()
-    entries: dict[str, str] = {}
+    entries: dict[str, str] = {}  # by path, so that two storages in one directory get the same hint
     setup = current_setup()
     for name, storage in local_storages().items():
         if setup is not Setup.OWN_LITEFS and is_shared(storage.location):
@@ -136,8 +145,12 @@ def _owner(has_one_node: bool) -> str:
 
 def _local_caches(has_one_node: bool) -> dict[str, str]:
     """Return the BACKEND of each alias in CACHES that keeps its entries on one machine, or in one process."""
+    return find_caches(LocMemCache) if has_one_node else find_caches(LocMemCache, FileBasedCache)
+
+
+def find_caches(*classes: type) -> dict[str, str]:
+    """Return the BACKEND of each alias in CACHES that extends one of these classes."""
     found = {}
-    classes = LocMemCache if has_one_node else (LocMemCache, FileBasedCache)
     for alias, entry in settings.CACHES.items():
         with suppress(ImportError, KeyError):  # Django reports it
             backend = import_string(entry["BACKEND"])
@@ -203,7 +216,7 @@ def local_storages() -> dict[str, Any]:
 def is_shared(path: str | Path) -> bool:
     """Return True for a path in one of LITEFS["SHARED_DIRECTORIES"]."""
     named = nodes_litefs().get("SHARED_DIRECTORIES")
-    roots = [each for each in named.values() if isinstance(each, str | Path)] if isinstance(named, Mapping) else []
+    roots = [entry for entry in named.values() if isinstance(entry, str | Path)] if isinstance(named, Mapping) else []
     return any(Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root)) for root in roots)
 
 

@@ -21,6 +21,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSError, SettingsError
 from litefs_django.checks.base import (
+    also_check,
     as_error,
     check,
     cluster_settings,
@@ -201,11 +202,7 @@ def check_backup_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             )
 
 
-@check("settings", cluster_settings)
-def check_engines(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return engine_warnings()
-
-
+@also_check("settings", cluster_settings)
 def engine_warnings() -> Iterator[CheckMessage]:
     """Warn about SQLite databases that LiteFS does not replicate (W001)."""
     for alias, database in other_sqlite_files().items():

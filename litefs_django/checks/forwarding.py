@@ -13,7 +13,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from litefs_django import conf
 from litefs_django._litefs.config.conflicts import forwarding_problems
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import as_error, check, cluster_settings, own_litefs_settings, valid_settings
+from litefs_django.checks.base import also_check, as_error, check, cluster_settings, own_litefs_settings, valid_settings
 
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.
@@ -100,11 +100,7 @@ def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             )
 
 
-@check("project", cluster_settings, deploy=True)
-def check_channels(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return channels_warnings()
-
-
+@also_check("project", cluster_settings, deploy=True)
 def channels_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
     """Warn about Channels, whose consumers no middleware can forward (W014)."""
     layers = getattr(settings, "CHANNEL_LAYERS", {})

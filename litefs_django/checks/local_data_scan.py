@@ -24,18 +24,15 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import (
-    dbbackup_warnings,
-    own_connection_warnings,
-    package_warnings,
-)
+from litefs_django.checks.other_packages import dbbackup_warnings, own_connection_warnings, package_warnings
 from litefs_django.checks.setups import Setup, current_setup
-from litefs_django.checks.threads import thread_warnings
+from litefs_django.checks.threads import load_applications, thread_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
+_SQLITE = "SQLite database"
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
-LOCAL_SERVER = re.compile(
+_LOCAL_SERVER = re.compile(
     r"(?P<scheme>(rediss?|valkeys?|(py)?amqps?)://)?(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(/.*)?"
     r"|(?P<socket>(unix|redis\+socket):.+)"
 )
@@ -63,6 +60,24 @@ def local_data_warnings() -> list[CheckMessage]:
     ]
 
 
+def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
+    """Return the system checks' warnings that a deploy shows. Django skips them, because LiteFS is disabled there."""
+    load_applications()
+    warnings = [*dbbackup_warnings(), *thread_warnings(), *own_connection_warnings()]
+    if not has_one_node:
+        warnings += [*engine_warnings(), *package_warnings()]
+    if has_several_processes:
+        for check in (session_warnings, cache_warnings, channels_warnings):
+            warnings += check(has_one_node=has_one_node)
+    return warnings
+
+
+def match_local_server(text: str) -> re.Match[str] | None:
+    """Match the address of a server on this machine. The match lacks the password and the query."""
+    address, _, _ = re.sub("//.*@", "//", text).partition("?")
+    return _LOCAL_SERVER.fullmatch(address)
+
+
 def _find_data_files() -> Iterator[CheckMessage]:
     """Find other SQLite files and search indexes, for example the queue of huey.SqliteHuey."""
     names = {Path(database.get("NAME") or "") for database in settings.DATABASES.values()}
@@ -74,7 +89,7 @@ def _find_data_files() -> Iterator[CheckMessage]:
         if not kind:
             continue
         seen.add(path.absolute())
-        if kind == "SQLite database":
+        if kind == _SQLITE:
             hint = (
                 "Store this data in a database listed in DATABASES (for Huey: litefs_django.huey.DatabaseHuey), or in "
                 "a service that all nodes use."
@@ -104,7 +119,7 @@ def _paths_beside_databases() -> Iterator[tuple[str, Path]]:
 
 def _is_copy(path: Path) -> bool:
     """Return True if this is the database of a Django site, for example a backup."""
-    if _kind_of_data(path) == "SQLite database":
+    if _kind_of_data(path) == _SQLITE:
         # With "immutable", SQLite takes no lock and creates no file.
         with suppress(sqlite3.Error), closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as connection:
             connection.execute("SELECT 1 FROM django_migrations")
@@ -127,7 +142,7 @@ def _kind_of_data(path: Path) -> str:
     try:
         if path.is_file():
             with path.open("rb") as file:
-                return "SQLite database" if file.read(16) == b"SQLite format 3\0" else ""
+                return _SQLITE if file.read(16) == b"SQLite format 3\0" else ""
         if (path / ".managed.json").is_file():
             return "search index (Tantivy)"
         return "search index (Whoosh)" if any(path.glob("_*_[0-9]*.toc")) else ""
@@ -199,10 +214,9 @@ def _find_local_servers() -> Iterator[CheckMessage]:
         if hasattr(global_settings, name) and name != "CACHES":
             continue
         for text in _texts(value):
-            address = re.sub("//.*@", "//", text).partition("?")[0]  # without the password
-            match = LOCAL_SERVER.fullmatch(address)
+            match = match_local_server(text)
             if match and (match["scheme"] or match["socket"] or isinstance(value, Mapping)):
-                found.setdefault(address, set()).add(name)
+                found.setdefault(match[0], set()).add(name)
     for address, names in found.items():
         yield Warning(
             f"{', '.join(sorted(names))}: {address!r} is a server on this machine, which other nodes do not use.",
@@ -278,8 +292,8 @@ def _cron_lines() -> Iterable[tuple[str, str]]:
 
 def _database_files() -> dict[Path, str]:
     """Return the alias of each SQLite file of DATABASES. For a database on LiteFS, include files that it has left."""
-    files = {Path(each["NAME"]).absolute(): alias for alias, each in other_sqlite_files().items()}
-    names = {each["NAME"]: alias for alias, each in conf.databases().items()}
+    files = {Path(database["NAME"]).absolute(): alias for alias, database in other_sqlite_files().items()}
+    names = {database["NAME"]: alias for alias, database in conf.databases().items()}
     files |= {conf.plain_file_path(name).absolute(): alias for name, alias in names.items()}
     if conf.is_enabled():
         aliases = {Path(name).name: alias for name, alias in names.items()}
@@ -291,8 +305,8 @@ def _project_files() -> Iterator[Path]:
     """Yield the files in BASE_DIR and in the directories in it, except those on LiteFS."""
     base = _base_directory()
     for directory, subdirectories, names in os.walk(base):
-        is_last = Path(directory) != base
-        subdirectories[:] = [name for name in subdirectories if not is_last and not _is_on_litefs(base / name)]
+        is_base = Path(directory) == base
+        subdirectories[:] = [name for name in subdirectories if is_base and not _is_on_litefs(base / name)]
         yield from (Path(directory, name) for name in names)
 
 

@@ -12,11 +12,11 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.base import also_check, cluster_settings, valid_settings
 from litefs_django.checks.caches_sessions_uploads import is_shared
 from litefs_django.checks.setups import nodes_litefs
 
+# These patterns search source code. "^[^#\n]*" skips comments.
 _SCHEDULER = re.compile(
     rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M
 )
@@ -26,21 +26,7 @@ _NOT_ON_NODES = re.compile(r"(^|/)(tests?|benchmarks|site-packages|node_modules|
 _NOT_IN_SERVER = re.compile(rf"(^|/)(management|migrations)/|{_NOT_ON_NODES.pattern}")
 
 
-@check("project", valid_settings)
-def check_dbbackup(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return dbbackup_warnings()
-
-
-@check("project", valid_settings, deploy=True)
-def check_own_connections(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return own_connection_warnings()
-
-
-@check("project", cluster_settings, deploy=True)
-def check_packages(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return package_warnings()
-
-
+@also_check("project", cluster_settings, deploy=True)
 def package_warnings() -> Iterator[CheckMessage]:
     """Warn about packages that need another setting with several nodes (docs/reference/packages.md)."""
     if apps.is_installed("maintenance_mode") and _has_local_maintenance_state():
@@ -73,7 +59,9 @@ def _has_local_maintenance_state() -> bool:
     return str(backend).endswith("LocalFileBackend") and not is_fixed and not is_shared(path)
 
 
+@also_check("project", valid_settings)
 def dbbackup_warnings() -> Iterator[CheckMessage]:
+    """Warn about django-dbbackup (W015)."""
     if apps.is_installed("dbbackup"):
         yield Warning(
             "django-dbbackup: on LiteFS, dbrestore reports success, but does not restore the database. It merges a "
@@ -84,6 +72,7 @@ def dbbackup_warnings() -> Iterator[CheckMessage]:
 
 
 def scheduler_warnings() -> Iterator[CheckMessage]:
+    """Warn about code that seems to start a scheduler in the server's processes (W016)."""
     if files := sorted({str(path) for path in _own_files(_NOT_IN_SERVER) if _SCHEDULER.search(_read(path))}):
         yield Warning(
             f"{', '.join(files)}: a scheduler that starts with the site runs its jobs in each process of each node. "
@@ -94,7 +83,9 @@ def scheduler_warnings() -> Iterator[CheckMessage]:
         )
 
 
+@also_check("project", valid_settings, deploy=True)
 def own_connection_warnings() -> Iterator[CheckMessage]:
+    """Warn about code that opens one of DATABASES without Django (W034)."""
     if files := sorted({str(path) for path in _own_files(_NOT_ON_NODES) if _connects_by_name(_read(path))}):
         yield Warning(
             f"{', '.join(files)}: this code seems to open a database by its NAME, without Django. On a node, it then "
@@ -112,8 +103,9 @@ def _own_files(excluded: re.Pattern[str]) -> Iterator[Path]:
     """Yield the project's own modules, also those that are not imported yet."""
     directories = {Path(app.path) for app in apps.get_app_configs() if not app.name.startswith(("django.", "litefs_"))}
     for name in (settings.WSGI_APPLICATION, getattr(settings, "ROOT_URLCONF", None)):
-        package = sys.modules.get(str(name).partition(".")[0])
-        directories.update(map(Path, getattr(package, "__path__", ()) if name and "litefs_" not in name else ()))
+        if name and "litefs_" not in name:
+            package = sys.modules.get(str(name).partition(".")[0])
+            directories.update(map(Path, getattr(package, "__path__", ())))
     for directory in directories:
         if {"site-packages", "dist-packages"}.isdisjoint(directory.parts):
             paths = directory.rglob("*.py")

@@ -17,8 +17,8 @@ SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_se
 class Setup(Enum):
     BEFORE_DEPLOY = auto()  # settings for development, which litefs_deploy extends
     DEPLOYED = auto()  # the settings of the machines, or of litefs_local's nodes
-    BY_HAND = auto()
-    OWN_LITEFS = auto()
+    BY_HAND = auto()  # the owner runs litefs_run
+    OWN_LITEFS = auto()  # the owner runs LiteFS, without litefs_run
 
     @property
     def uses_deploy(self) -> bool:

@@ -1,4 +1,4 @@
-"""Observes the threads that the site has started while it was loaded."""
+"""The check for threads that the site starts while it is loaded, and so in each process of each node."""
 
 from __future__ import annotations
 
@@ -12,19 +12,13 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 from django.utils.module_loading import import_string
 
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, valid_settings
+from litefs_django.checks.base import also_check, valid_settings
 from litefs_django.checks.other_packages import scheduler_warnings
 
 _ID = "litefs_django.W016"
 _LOAD_TIMEOUT = 30.0  # seconds
 _START_TIME = 1.0  # seconds; a thread that ends sooner belongs to the start
 _WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "logging.")  # these only work for others
-
-
-@check("project", valid_settings, deploy=True)
-def check_threads(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    return thread_warnings()
 
 
 def load_applications() -> None:
@@ -42,7 +36,9 @@ def load_applications() -> None:
         loader.join(_LOAD_TIMEOUT)
 
 
+@also_check("project", valid_settings, deploy=True)
 def thread_warnings() -> Iterator[CheckMessage]:
+    """Warn about the site's threads that outlast its start (W016)."""
     codes = {thread: code for thread in threading.enumerate() if (code := _code_of(thread))}
     deadline = time.monotonic() + _START_TIME
     for thread in codes:

@@ -14,6 +14,7 @@ from django.test import override_settings
 from django.test.utils import isolate_apps
 
 from litefs_django.checks import caches_sessions_uploads
+from tests.unit.checks.registered import run_check
 from tests.unit.configuring import ONE_NODE, TWO_NODES, Configure, ids, run
 
 LOCMEM = "django.core.cache.backends.locmem.LocMemCache"
@@ -33,9 +34,9 @@ class TestCaches:
     @pytest.mark.parametrize("backend", [LOCMEM, FILES, "tests.unit.checks.test_caches_sessions_uploads.OwnLocMem"])
     def test_local_cache(self, configure: Configure, backend: str) -> None:
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
-            (message,) = caches_sessions_uploads.check_caches(None)
+            (message,) = run_check(caches_sessions_uploads.cache_warnings)
             configure(ONE_NODE)
-            assert caches_sessions_uploads.check_caches(None) == []
+            assert run_check(caches_sessions_uploads.cache_warnings) == []
         assert ids([message]) == ["W004"]
         assert message.msg.startswith(f'CACHES["default"]["BACKEND"]: \'{backend}\' ')
 
@@ -51,7 +52,7 @@ class TestCaches:
     )
     def test_shared_cache(self, backend: str) -> None:
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
-            assert caches_sessions_uploads.check_caches(None) == []
+            assert run_check(caches_sessions_uploads.cache_warnings) == []
 
 
 class OwnSessions(cached_db.SessionStore):
@@ -71,9 +72,9 @@ class TestSessions:
     )
     def test_local_sessions(self, configure: Configure, engine: str, ending: str) -> None:
         with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.{engine}"):
-            (message,) = caches_sessions_uploads.check_sessions(None)
+            (message,) = run_check(caches_sessions_uploads.session_warnings)
             configure(ONE_NODE)
-            assert caches_sessions_uploads.check_sessions(None) == []
+            assert run_check(caches_sessions_uploads.session_warnings) == []
         assert ids([message]) == ["W005"]
         assert message.msg.endswith(ending)
 
@@ -82,7 +83,7 @@ class TestSessions:
         module.SessionStore = OwnSessions  # type: ignore[attr-defined]
         monkeypatch.setitem(sys.modules, "own_sessions", module)
         with override_settings(SESSION_ENGINE="own_sessions"):
-            assert ids(caches_sessions_uploads.check_sessions(None)) == ["W005"]
+            assert ids(run_check(caches_sessions_uploads.session_warnings)) == ["W005"]
 
     @pytest.mark.parametrize(("engine", "expected"), [("cached_db", ["W005"]), ("cache", [])])
     @pytest.mark.parametrize("alias", ["shared", "missing"])
@@ -93,16 +94,16 @@ class TestSessions:
             SESSION_CACHE_ALIAS=alias,
             CACHES={"default": {"BACKEND": LOCMEM}, "shared": shared},
         ):
-            assert ids(caches_sessions_uploads.check_sessions(None)) == expected
+            assert ids(run_check(caches_sessions_uploads.session_warnings)) == expected
 
     @pytest.mark.parametrize("engine", [f"{BACKENDS}.db", f"{BACKENDS}.signed_cookies", "no.such.engine"])
     def test_sessions_without_cache(self, engine: str) -> None:
         with override_settings(SESSION_ENGINE=engine):
-            assert caches_sessions_uploads.check_sessions(None) == []
+            assert run_check(caches_sessions_uploads.session_warnings) == []
 
     def test_sessions_app_not_installed(self) -> None:
         with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.file", INSTALLED_APPS=["litefs_django"]):
-            assert caches_sessions_uploads.check_sessions(None) == []
+            assert run_check(caches_sessions_uploads.session_warnings) == []
 
 
 class OwnFiles(FileSystemStorage):
@@ -126,9 +127,9 @@ class TestUploads:
         with override_settings(
             MEDIA_ROOT="/srv/media" if where == "root" else "", STORAGES={"default": {"BACKEND": backend, **options}}
         ):
-            (message,) = caches_sessions_uploads.check_uploads(None)
+            (message,) = run_check(caches_sessions_uploads.upload_warnings)
             configure(ONE_NODE)
-            assert caches_sessions_uploads.check_uploads(None) == []
+            assert run_check(caches_sessions_uploads.upload_warnings) == []
         assert ids([message]) == ["W006"]
         assert message.msg.startswith('STORAGES["default"]: ')
 
@@ -145,11 +146,11 @@ class TestUploads:
                     return str(self.file)
 
             with patch("litefs_django.checks.caches_sessions_uploads.apps", Upload._meta.apps):
-                (message,) = caches_sessions_uploads.check_uploads(None)
+                (message,) = run_check(caches_sessions_uploads.upload_warnings)
         assert message.msg.startswith('STORAGES["default"]: ')
 
     def test_no_uploads_expected(self) -> None:
-        assert caches_sessions_uploads.check_uploads(None) == []
+        assert run_check(caches_sessions_uploads.upload_warnings) == []
 
     def test_storages_of_single_fields_and_packages(self) -> None:
         memory = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
@@ -175,7 +176,7 @@ class TestUploads:
                     return str(self.page)
 
             with patch("litefs_django.checks.caches_sessions_uploads.apps", Scan._meta.apps):
-                messages = caches_sessions_uploads.check_uploads(None)
+                messages = run_check(caches_sessions_uploads.upload_warnings)
         assert [message.msg.partition(": ")[0] for message in messages] == [
             'STORAGES["thumbnails"]',
             "cluster.Scan.page",
@@ -184,9 +185,9 @@ class TestUploads:
     @pytest.mark.parametrize("backend", ["django.core.files.storage.InMemoryStorage", "no.such.Storage"])
     def test_storage_elsewhere(self, backend: str) -> None:
         with override_settings(MEDIA_ROOT="/srv/media", STORAGES={"default": {"BACKEND": backend}}):
-            assert caches_sessions_uploads.check_uploads(None) == []
+            assert run_check(caches_sessions_uploads.upload_warnings) == []
 
     @pytest.mark.parametrize("storages", [{}, {"default": {}}])
     def test_no_default_storage(self, storages: dict[str, Any]) -> None:
         with override_settings(STORAGES=storages):
-            assert caches_sessions_uploads.check_uploads(None) == []
+            assert run_check(caches_sessions_uploads.upload_warnings) == []

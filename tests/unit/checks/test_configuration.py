@@ -14,6 +14,7 @@ from pytest_django import Settings
 from litefs_django.checks import configuration
 from litefs_django.management.commands.litefs_check import SUBJECTS
 from tests.support.machine import ROOT
+from tests.unit.checks.registered import run_check
 from tests.unit.configuring import ONE_NODE, OTHER_ENGINES, OURS, TWO_NODES, Check, Configure, all_checks, ids, run
 
 
@@ -210,7 +211,7 @@ class TestEngines:
     )
     def test_other_sqlite_backend_in_cluster(self, configure: Configure, engine: str) -> None:
         configure(TWO_NODES, default=OURS, other={"ENGINE": engine, "NAME": "x"})
-        (message,) = configuration.check_engines(None)
+        (message,) = run_check(configuration.engine_warnings)
         assert ids([message]) == ["W001"]
         assert message.msg.startswith('DATABASES["other"]["ENGINE"]: ')
 
@@ -226,7 +227,7 @@ class TestEngines:
     )
     def test_valid_engines(self, configure: Configure, litefs: dict[str, Any], other: dict[str, Any]) -> None:
         configure(litefs, default=OURS, other=other)
-        assert configuration.check_engines(None) == []
+        assert run_check(configuration.engine_warnings) == []
 
     @pytest.mark.parametrize("engine", OTHER_ENGINES)
     def test_engines_that_extend_ours(self, configure: Configure, engine: str) -> None:

@@ -13,7 +13,7 @@ from django.test import override_settings
 
 from litefs_django.checks.forwarding import (
     MIDDLEWARE,
-    check_channels,
+    channels_warnings,
     check_encryption,
     check_forwarding,
     check_middleware_order,
@@ -21,6 +21,7 @@ from litefs_django.checks.forwarding import (
     check_saved_sessions,
 )
 from litefs_django.middleware import LiteFSMiddleware
+from tests.unit.checks.registered import run_check
 from tests.unit.configuring import ONE_NODE, OURS, TWO_NODES, Configure, ids
 
 LITEFS: dict[str, Any] = {
@@ -162,7 +163,7 @@ def test_app_is_missing() -> None:
 
 @pytest.mark.parametrize("backend", ["channels.layers.InMemoryChannelLayer", "channels_redis.core.RedisChannelLayer"])
 def test_channels(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert check_channels(None) == []
+    assert run_check(channels_warnings) == []
     monkeypatch.setattr(settings, "CHANNEL_LAYERS", {"default": {"BACKEND": backend}}, raising=False)
-    (message,) = check_channels(None)
+    (message,) = run_check(channels_warnings)
     assert (message.id, "InMemory" in message.msg) == ("litefs_django.W014", "InMemory" in backend)

@@ -24,6 +24,7 @@ from litefs_django.checks import caches_sessions_uploads, configuration, machine
 from tests.support.machine import ROOT, SECRET, free_ports
 from tests.unit._litefs.raft.test_lease_status import state_json
 from tests.unit._litefs.replication.test_unreplicated import save, write_ltx
+from tests.unit.checks.registered import run_check
 from tests.unit.configuring import OURS, TWO_NODES, Configure, ids, run
 
 
@@ -133,11 +134,11 @@ def test_witness_counts_as_voter(configure: Configure) -> None:
 def test_single_data_node_needs_no_shared_cache(configure: Configure) -> None:
     litefs = raft(3)
     configure(litefs)
-    assert ids(caches_sessions_uploads.check_caches(None)) == ["W004"]
+    assert ids(run_check(caches_sessions_uploads.cache_warnings)) == ["W004"]
     for name in ("web2", "web3"):
         litefs["NODES"][name]["WITNESS"] = True
     configure(litefs)
-    assert caches_sessions_uploads.check_caches(None) == []
+    assert run_check(caches_sessions_uploads.cache_warnings) == []
 
 
 def test_witness_needs_no_litefs(configure: Configure, tmp_path: Path) -> None:
