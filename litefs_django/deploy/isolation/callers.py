@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import FrameType
 from typing import Any
 
@@ -49,29 +49,32 @@ def running_migration() -> str:
     """Return the name of the migration that this process is applying, or "". A migration may start threads."""
     try:
         return _running_migrations[-1]
-    except IndexError:
+    except IndexError:  # no test beforehand, because another thread may end the migration meanwhile
         return ""
 
 
-def track_migrations() -> None:
-    """Let `running_migration` know each migration, and the receivers that run before and after them."""
+def track_migrations(around: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
+    """Let `running_migration` know each migration and signal receiver. Run each migration in the context `around`."""
     from django.db.migrations.executor import MigrationExecutor
     from django.db.models.signals import post_migrate, pre_migrate
 
     apply = MigrationExecutor.apply_migration
 
     def apply_migration(self: MigrationExecutor, state: Any, migration: Any, *args: Any, **kwargs: Any) -> Any:
-        return _run_as(str(migration), apply, self, state, migration, *args, **kwargs)
+        # The name comes first, so that a refusal that `around` records has it.
+        with _running(str(migration)), around():
+            return apply(self, state, migration, *args, **kwargs)
 
     MigrationExecutor.apply_migration = apply_migration  # type: ignore[method-assign]
-    pre_migrate.send = partial(_run_as, "a receiver of pre_migrate", pre_migrate.send)  # type: ignore[method-assign]
-    post_migrate.send = partial(_run_as, "a receiver of post_migrate", post_migrate.send)  # type: ignore[method-assign]
+    pre_migrate.send = _running("a receiver of pre_migrate")(pre_migrate.send)  # type: ignore[method-assign]
+    post_migrate.send = _running("a receiver of post_migrate")(post_migrate.send)  # type: ignore[method-assign]
 
 
-def _run_as(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+@contextmanager
+def _running(name: str) -> Iterator[None]:
     _running_migrations.append(name)
     try:
-        return function(*args, **kwargs)
+        yield
     finally:
         _running_migrations.remove(name)
 

@@ -1,4 +1,4 @@
-"""Makes this process follow the rules of an isolated run. This cannot be undone."""
+"""The audit hook that refuses Python's calls in an isolated run, and the start of that run. It cannot be undone."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import socket
 import sys
 import tempfile
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -60,17 +61,18 @@ def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False)
     assert _guard is not None
     if isolation.has_services:
         services.protect_outside_storages(isolation)
+        callers.track_migrations()
     else:
         _guard.go_offline()
         services.skip_log_servers()
         services.refuse_database_servers(isolation)
-        libraries.explain_failed_migrations(isolation)
-    # This wrapper must be the outer one, because the explanation of a failure names its migration.
-    callers.track_migrations()
+        callers.track_migrations(around=partial(libraries.explaining_failure, isolation))
     return settings
 
 
 class _Guard:
+    """Checks the audit events in `_checks`. A check refuses the call by raising an exception."""
+
     def __init__(self, isolation: Isolation) -> None:
         self._isolation = isolation
         self._is_online = True
@@ -89,7 +91,7 @@ class _Guard:
         if not isolation.may_write(of_content(os.environ.get("TMPDIR") or "/tmp")):
             (isolation.directory / "tmp").mkdir(exist_ok=True)
             os.environ["TMPDIR"] = str(isolation.directory / "tmp")
-        tempfile.tempdir = None
+        tempfile.tempdir = None  # so that it reads TMPDIR again
         if isolation.has_online_settings:
             self._checks["socket.connect"] = self._remember_socket
         elif not isolation.has_services:
@@ -106,6 +108,7 @@ class _Guard:
         sys.addaudithook(on_event)
 
     def go_offline(self) -> None:
+        """Refuse services, programs and signals from now on, and close the connections that the settings have made."""
         if not self._is_online:
             return
         self._is_online = False
@@ -134,7 +137,7 @@ class _Guard:
 
     def _check_change(self, event: str, arguments: tuple[Any, ...]) -> None:
         for resolve, *positions in _CHANGES[event]:
-            self._check_path(event, resolve(*(arguments[each] for each in positions)))
+            self._check_path(event, resolve(*(arguments[position] for position in positions)))
 
     def _check_path(self, event: str, path: str) -> None:
         if self._isolation.may_write(path):
@@ -167,13 +170,14 @@ class _Guard:
             self._isolation.refuse("service", f"it connects to {host}")
 
     def _check_signal(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """A site may stop or reload the process of a real PID file. The run's own processes share its group."""
+        """Refuse signals outside the run's process group: a site may stop or reload the process of a real PID file."""
         target, number = arguments
         is_own = event == "os.kill" and target > 0 and os.getpgid(target) == os.getpgrp()
-        if number and not is_own:
+        if number and not is_own:  # the signal 0 only tests if a process exists
             self._isolation.refuse("service", "it sends a signal to another process")
 
     def _check_program(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Allow a program only while the site starts, and only if the kernel confines it."""
         program = "a shell" if event == "os.system" else str(arguments[0])  # a command line may contain a secret
         if program == "/sbin/ldconfig":  # with which ctypes finds libraries
             return
@@ -193,7 +197,7 @@ def _is_address(host: str) -> bool:
 
 
 def _disconnect(descriptor: int, inode: int) -> None:
-    if os.fstat(descriptor).st_ino == inode:
+    if os.fstat(descriptor).st_ino == inode:  # otherwise, another file has got this descriptor
         with socket.socket(fileno=os.dup(descriptor)) as connection:
             connection.shutdown(socket.SHUT_RDWR)
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-_CREATE_RULESET = 444
+_CREATE_RULESET = 444  # these three are Landlock's system calls
 _ADD_RULE = 445
 _RESTRICT_SELF = 446
 _GET_VERSION = 1
@@ -63,6 +63,7 @@ def count_refused_connections() -> int:
 
 
 def _enter_empty_network() -> bool:
+    """Move this thread into a new network namespace. Without privileges, that needs a new user namespace, too."""
     unshare = ctypes.CDLL(None).unshare
     if unshare(_NEW_NETWORK) == 0:
         return True
@@ -77,24 +78,25 @@ def _enter_empty_network() -> bool:
 
 
 def _restrict(handled: bytes, allowed: dict[str, int]) -> bool:
-    ruleset = _call(_CREATE_RULESET, handled, len(handled), 0)
+    """Deny the rights in `handled`, a struct landlock_ruleset_attr, except those `allowed` below each directory."""
+    ruleset = _system_call(_CREATE_RULESET, handled, len(handled), 0)
     if ruleset < 0:
         return False
     try:
         for path in filter(os.path.isdir, allowed):
             directory = os.open(path, os.O_PATH)
-            _call(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed[path], directory), 0)
+            _system_call(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed[path], directory), 0)
             os.close(directory)
-        ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
-        return _call(_RESTRICT_SELF, ruleset, 0) == 0
+        ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))  # Landlock requires it
+        return _system_call(_RESTRICT_SELF, ruleset, 0) == 0
     finally:
         os.close(ruleset)
 
 
 def _landlock_version() -> int:
-    return _call(_CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
+    return _system_call(_CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
 
 
-def _call(*arguments: int | bytes) -> int:
-    values = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+def _system_call(*arguments: int | bytes) -> int:
+    values = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
     return int(ctypes.CDLL(None).syscall(*values))

@@ -6,7 +6,6 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from litefs_django.deploy.isolation import kernel
 from litefs_django.deploy.isolation.rules import Isolation, causes
@@ -29,15 +28,3 @@ def explaining_failure(isolation: Isolation) -> Iterator[None]:
 def _is_denial(error: BaseException) -> bool:
     """Most libraries have their own exceptions, which keep only the C library's text of the error number."""
     return os.strerror(errno.EACCES) in str(error)
-
-
-def explain_failed_migrations(isolation: Isolation) -> None:
-    from django.db.migrations.executor import MigrationExecutor
-
-    apply = MigrationExecutor.apply_migration
-
-    def apply_migration(self: MigrationExecutor, state: Any, migration: Any, *args: Any, **kwargs: Any) -> Any:
-        with explaining_failure(isolation):
-            return apply(self, state, migration, *args, **kwargs)
-
-    MigrationExecutor.apply_migration = apply_migration  # type: ignore[method-assign]

@@ -40,8 +40,8 @@ def copy_project(
     like a copy, because the run replaces the link before it writes.
     """
     root = root.resolve()
-    left_out = {os.path.realpath(each) for each in (*without, *targets)}
-    tree = _Scanner(root, left_out, [each.resolve() for each in writable]).scan(str(root))
+    left_out = {os.path.realpath(path) for path in (*without, *targets)}
+    tree = _Scanner(root, left_out, [path.resolve() for path in writable]).scan(str(root))
     for target in targets:
         _write(tree, root, target.absolute())
     return sorted(map(Path, tree.read_only))
@@ -54,11 +54,12 @@ class _Scanner:
     writable: Collection[Path]
 
     def scan(self, directory: str) -> _Tree:
+        """Return the tree of a directory. A virtual environment or a large directory of data is a single link."""
         try:
-            entries = [each for each in os.scandir(directory) if each.path not in self.left_out]
+            entries = [entry for entry in os.scandir(directory) if entry.path not in self.left_out]
         except OSError:  # such as the volume of a container
             return _Tree(linked=[directory])
-        if any(each.name in _OF_ENVIRONMENTS for each in entries) and self._may_link(Path(directory)):
+        if any(entry.name in _OF_ENVIRONMENTS for entry in entries) and self._may_link(Path(directory)):
             return _Tree(linked=[directory])
         tree = _Tree(directories=[directory])
         for entry in entries:
@@ -82,11 +83,13 @@ class _Scanner:
                 tree.files[entry.path] = entry.stat().st_size
 
     def _may_link(self, directory: Path) -> bool:
-        is_written = any(each.is_relative_to(directory) or directory.is_relative_to(each) for each in self.writable)
+        is_written = any(path.is_relative_to(directory) or directory.is_relative_to(path) for path in self.writable)
         return directory != self.root and not is_written
 
 
 def _write(tree: _Tree, root: Path, target: Path) -> None:
+    """Create the tree in `target`. The smallest files are copied first, and those beyond MAX_SIZE are linked."""
+
     def in_target(path: str) -> str:
         return f"{target}{path.removeprefix(str(root))}"
 
@@ -106,5 +109,5 @@ def _write(tree: _Tree, root: Path, target: Path) -> None:
 
 
 def _is_code(path: str) -> bool:
-    """Code is never linked, because `Path(__file__).resolve()` would lead back to the project."""
+    """Return True for a module. It is never linked: `Path(__file__).resolve()` would lead back to the project."""
     return path.endswith(".py")

@@ -9,16 +9,17 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_MAX_PATH = 1024  # bytes, on macOS
 
 
 def of_content(path: Any, dir_fd: int | None = None) -> str:
-    """Follow all symbolic links, as open() does."""
-    return os.path.realpath(joined(path, dir_fd))
+    """Return the real path of the file that open() would use: it follows all symbolic links."""
+    return os.path.realpath(_joined(path, dir_fd))
 
 
 def of_entry(path: Any, dir_fd: int | None = None) -> str:
-    """Follow all symbolic links but the last, as unlink() does."""
-    parent, name = os.path.split(joined(path, dir_fd))
+    """Return the real path of the entry that unlink() would remove: it follows all symbolic links but the last."""
+    parent, name = os.path.split(_joined(path, dir_fd))
     if name in ("", ".", ".."):
         return of_content(path, dir_fd)
     return os.path.join(os.path.realpath(parent), name)
@@ -34,6 +35,10 @@ def of_database(name: Any) -> str | None:
     return None if text in ("", ":memory:") else of_content(text)
 
 
+def is_writing_mode(mode: str) -> bool:
+    return not set(mode).isdisjoint("wax+")
+
+
 def is_read_only(name: Any) -> bool:
     return uri_options(name).get("mode") == ["ro"]
 
@@ -43,7 +48,7 @@ def uri_options(name: Any) -> dict[str, list[str]]:
     return parse_qs(urlsplit(text).query) if text.startswith("file:") else {}
 
 
-def joined(path: Any, dir_fd: int | None) -> str:
+def _joined(path: Any, dir_fd: int | None) -> str:
     """Return a path that needs no descriptor. Audit events have a negative `dir_fd` for none."""
     if isinstance(path, int):
         return _of_descriptor(path)
@@ -54,5 +59,6 @@ def joined(path: Any, dir_fd: int | None) -> str:
 
 def _of_descriptor(descriptor: int) -> str:
     if sys.platform == "darwin":
-        return os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
+        path, _, _ = fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(_MAX_PATH)).partition(b"\0")
+        return os.fsdecode(path)
     return f"/proc/self/fd/{descriptor}/."

@@ -20,24 +20,22 @@ ISOLATED_PYTHON = (sys.executable, "-m", "litefs_django.deploy.isolation")
 Kind = Literal["file", "service", "program", "own name"]
 # Terminals, pipes and shared memory.
 _NO_FILE = re.compile(r"/dev/(null|zero|tty\w*|ptmx|fuse|(pts|fd)/\d+|shm/[^/]+)|/proc/\d+/fd/[^/]+")
-_MAX_CAUSES = 20
+_MAX_CAUSES = 20  # a chain of exceptions can be a circle
 
 
 class Isolated(PermissionError):
-    """The site has tried something that its isolation forbids. `reason` is a clause like "it runs git"."""
-
-    reason = ""
+    """The site has tried something that its isolation forbids."""
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """A refused call, and the `migration` that made it. `is_at_start` is True if the site was still loading."""
+    """A call that the isolation has refused, or that the kernel may have."""
 
     kind: Kind
-    reason: str
-    migration: str
+    reason: str  # a clause like "it runs git"
+    migration: str  # the one that made the call, or ""
     is_in_settings: bool
-    is_at_start: bool
+    is_at_start: bool  # makes the same call by a page count as a new refusal
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ class Isolation:
     @cached_property
     def writable(self) -> tuple[str, ...]:
         """The real paths, each with a final slash."""
-        return tuple(os.path.join(os.path.realpath(each), "") for each in (self.directory, *self.also_writable))
+        return tuple(os.path.join(os.path.realpath(path), "") for path in (self.directory, *self.also_writable))
 
     def may_write(self, real_path: str) -> bool:
         return f"{real_path}/".startswith(self.writable) or _NO_FILE.fullmatch(real_path) is not None
@@ -95,9 +93,7 @@ class Isolation:
 
     def refuse(self, kind: Kind, reason: str) -> NoReturn:
         self.record(kind, reason)
-        error = Isolated(errno.EACCES, f"This isolated run of the site must change nothing real, but {reason}")
-        error.reason = reason
-        raise error
+        raise Isolated(errno.EACCES, f"This isolated run of the site must change nothing real, but {reason}")
 
     def refusals(self) -> list[Refusal]:
         """Return the refusals of all processes, in order, and each once."""
@@ -122,9 +118,10 @@ class Isolation:
     def attempts(self) -> list[Refusal]:
         """Return the refusals with their repetitions."""
         try:
-            lines = (self.directory / "refusals").read_text("utf-8").split("\n")[:-1]
+            text = (self.directory / "refusals").read_text("utf-8")
         except FileNotFoundError:
             return []
+        *lines, _ = text.split("\n")  # another process may still be writing the last line
         return [Refusal(**json.loads(line)) for line in lines]
 
 

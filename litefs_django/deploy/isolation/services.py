@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from litefs_django.deploy.isolation.real_paths import is_writing_mode
 from litefs_django.deploy.isolation.rules import Isolated, Isolation, causes
 
 _IN_MEMORY = "django.core.cache.backends.locmem.LocMemCache"
@@ -29,7 +30,7 @@ def replaced_settings(isolation: Isolation, settings: Mapping[str, Any]) -> dict
     else:
         replaced["EMAIL_BACKEND"] = mail
     if "CACHES" in settings:
-        replaced["CACHES"] = {alias: _cache(isolation, each) for alias, each in settings["CACHES"].items()}
+        replaced["CACHES"] = {alias: _cache(isolation, cache) for alias, cache in settings["CACHES"].items()}
     for name in ("FILE_UPLOAD_TEMP_DIR", "SESSION_FILE_PATH"):
         if settings.get(name):
             replaced[name] = _own_directory(isolation, settings[name])
@@ -45,6 +46,7 @@ def _cache(isolation: Isolation, cache: dict[str, Any]) -> dict[str, Any]:
 
 
 def _own_directory(isolation: Isolation, path: str) -> str:
+    """Return the path if the run may write there. Otherwise, create its stand-in, and return that."""
     real = os.path.realpath(path)
     if isolation.may_write(real):
         return path
@@ -60,7 +62,7 @@ def skip_log_servers() -> None:
         try:
             return configure(self, config)
         except Exception as error:
-            if not any(isinstance(each, Isolated) for each in causes(error)):
+            if not any(isinstance(cause, Isolated) for cause in causes(error)):
                 raise
             return logging.NullHandler()
 
@@ -68,7 +70,7 @@ def skip_log_servers() -> None:
 
 
 def refuse_database_servers(isolation: Isolation) -> None:
-    """Refuse before the driver connects: it does so in C, perhaps through a Unix socket."""
+    """Refuse each database but SQLite. The guard would miss the driver: it connects in C, perhaps to a Unix socket."""
     from django.db.backends.base.base import BaseDatabaseWrapper
 
     connect = BaseDatabaseWrapper.connect
@@ -98,7 +100,7 @@ def protect_outside_storages(isolation: Isolation) -> None:
 
     def call_if_reading(kind: type, name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
-        if name != "open" or not set(mode).isdisjoint("wax+"):
+        if name != "open" or is_writing_mode(mode):
             isolation.refuse("service", f"it changes a file in {kind.__name__}")
         return method(*args, **kwargs)
 

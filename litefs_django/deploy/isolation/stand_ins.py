@@ -32,10 +32,10 @@ _real_lstat = os.lstat
 
 
 class StandIns:
-    """`is_confined` is true if the kernel refuses outside writes, too."""
+    """Replaces the file functions of Python. Each replacement gets the original as `call`, and may change its path."""
 
     def __init__(self, isolation: Isolation, *, is_confined: bool) -> None:
-        self._is_confined = is_confined
+        self._is_confined = is_confined  # the kernel refuses outside writes, too
         self._isolation = isolation
         self._known: dict[str, str] = {}  # by the absolute path as the site spells it
         self._removed: set[str] = set()  # real paths, which still exist
@@ -62,13 +62,13 @@ class StandIns:
 
         def initialize_log(handler: logging.FileHandler, filename: Any, *args: Any, **kwargs: Any) -> None:
             path = real_paths.of_content(filename)
-            own = filename if self._isolation.may_write(path) else self._prepare(path)
+            own = filename if self._isolation.may_write(path) else self._new_stand_in(path)
             initialize(handler, own, *args, **kwargs)
 
         logging.FileHandler.__init__ = initialize_log  # type: ignore[method-assign, assignment]
 
     def _open(self, call: _Function, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if set(mode).isdisjoint("wax+"):
+        if not real_paths.is_writing_mode(mode):
             return call(self._for_reading(file), mode, *args, **kwargs)
         return call(self._for_writing(file, needs_content="w" not in mode), mode, *args, **kwargs)
 
@@ -80,7 +80,7 @@ class StandIns:
         return call(self._for_writing(path, needs_content=not flags & os.O_TRUNC), flags, mode)
 
     def _open_temporary(self, call: _Function, *args: Any, **kwargs: Any) -> Any:
-        """tempfile removes the file with the original os.unlink, so it needs the stand-in's own path."""
+        """Create the file in the directory's stand-in, because tempfile removes it with the original os.unlink."""
         if "dir" in kwargs:
             kwargs["dir"] = self._for_writing(kwargs["dir"], needs_content=False)
         return call(*args, **kwargs)
@@ -107,6 +107,7 @@ class StandIns:
         call(src, dst, **kwargs)
 
     def _remove(self, call: _Function, path: Any, *, dir_fd: Any = None) -> None:
+        """Only note the removal of an outside file, where the call gets stand-ins. The real file stays."""
         if dir_fd is None:
             path = self._for_reading(path)
         real = real_paths.of_entry(path, dir_fd)
@@ -129,7 +130,7 @@ class StandIns:
         return call(path, *args, **kwargs)
 
     def _lstat(self, call: _Function, path: Any, *, dir_fd: Any = None) -> Any:
-        """The guard resolves links with this call. So a stand-in must neither hide a real file, nor be a link."""
+        """Prefer the real file, and ignore a stand-in that is a link: the guard resolves links with this call."""
         try:
             return call(path, dir_fd=dir_fd)
         except FileNotFoundError:
@@ -139,6 +140,7 @@ class StandIns:
             return call(own)
 
     def _for_reading(self, path: Any) -> Any:
+        """Return the path's stand-in if the run has written one, or else the path itself."""
         if not isinstance(path, str | os.PathLike):
             return path
         name = os.fsdecode(path)
@@ -149,7 +151,7 @@ class StandIns:
         return self._known.get(os.path.abspath(path), path) if self._known else path
 
     def _for_writing(self, path: Any, *, needs_content: bool) -> Any:
-        """Return the path that the call should use."""
+        """Return the path's stand-in if it gets one, or else the path itself. `needs_content` copies the real file."""
         if not isinstance(path, str | os.PathLike):
             return path
         real = real_paths.of_content(path)
@@ -161,7 +163,7 @@ class StandIns:
             return path
         if not (self._isolation.is_in_own_tmp(real) or _gets_stand_ins()):
             return path
-        own = self._prepare(real)
+        own = self._new_stand_in(real)
         if os.path.isdir(real):  # the site still reads the real one
             os.makedirs(own, exist_ok=True)
             return own
@@ -170,7 +172,7 @@ class StandIns:
         self._known[os.path.abspath(path)] = own
         return own
 
-    def _prepare(self, real: str) -> str:
+    def _new_stand_in(self, real: str) -> str:
         own = self._isolation.stand_in(real)
         os.makedirs(os.path.dirname(own), exist_ok=True)
         return own
@@ -181,10 +183,11 @@ class StandIns:
         return connection
 
     def _own_database(self, name: Any) -> Any:
+        """Return the name of the run's own copy of an outside database, or its own name if it is too large to copy."""
         real = real_paths.of_database(name)
         if real is None or self._isolation.may_write(real):
             return name
-        own = self._prepare(real)
+        own = self._new_stand_in(real)
         if os.path.exists(real) and not os.path.exists(own):
             if not _is_small_file(real) and not self._isolation.has_services:
                 return name
@@ -212,13 +215,14 @@ def _gets_stand_ins() -> bool:
 
 
 class _Replacement(staticmethod):  # type: ignore[type-arg]
-    """Like a built-in function, it gets no `self` if a class stores it, and is copied and pickled by its name."""
+    """Behaves like a built-in function: it gets no `self` in a class, and is copied and pickled by its name."""
 
     def __reduce__(self) -> str:
         return self.__name__
 
 
 def _wrap(wrapper: _Function, name: str, *modules: ModuleType) -> None:
+    """Replace the function `name` in the modules. `wrapper` gets the original as its first argument."""
     original = getattr(modules[0], name)
     wrapped = _Replacement(update_wrapper(partial(wrapper, original), original))
     wrapped.__module__ = modules[0].__name__
@@ -230,7 +234,7 @@ def _wrap(wrapper: _Function, name: str, *modules: ModuleType) -> None:
 
 
 def _mode(path: str) -> int:
-    """Return 0 if there is no such file. Ignore the stand-ins."""
+    """Return the st_mode of a real file, or 0 if there is none."""
     try:
         return _real_lstat(path).st_mode
     except OSError:
@@ -242,7 +246,7 @@ def _is_small_file(path: str) -> bool:
 
 
 def _copy(source: str, target: str, publish: Callable[[str, str], None]) -> None:
-    """Let no other process of the run see a partial copy."""
+    """Copy a file, and give it its name with `publish`, so that no other process of the run sees a partial copy."""
     with tempfile.TemporaryDirectory(dir=os.path.dirname(target)) as directory:
         copy = shutil.copy(source, directory)
         with suppress(FileExistsError):  # another process was faster
