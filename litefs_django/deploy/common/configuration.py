@@ -16,11 +16,14 @@ from litefs_django.deploy.errors import DeployError
 
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DOMAIN = rf"({_LABEL}\.)+[a-z]([a-z0-9-]{{0,61}}[a-z0-9])"
-_DESTINATION = r"(?!-)[\w.@:/\[\]-]+"
+_DESTINATION = r"(?!-)[\w.@:/\[\]-]+"  # ssh would take a leading hyphen for an option
+_UPLOADS = r"(?=.)((?!\.\.?/)[^/*\0]+/)*([^/*\0]+\.\w+)?"  # a directory with a final slash, or a file with a suffix
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeploySettings:
+    """LITEFS_DEPLOY, with a field for each key. `_KEYS` describes the values."""
+
     domains: list[str]
     machines: dict[str, str]
     witnesses: list[str] = field(default_factory=list)
@@ -50,7 +53,7 @@ class DeploySettings:
     def private_proxies(self) -> list[str]:
         """The trusted proxies whose requests do not cross the internet, and so need no TLS."""
         networks = map(ip_network, self.trusted_proxies)
-        return [str(each) for each in networks if not (each[0].is_global or each[-1].is_global)]
+        return [str(network) for network in networks if not (network[0].is_global or network[-1].is_global)]
 
 
 def _matches(pattern: str) -> Callable[[object], bool]:
@@ -69,7 +72,7 @@ def _is_relative_path(value: object) -> bool:
 
 
 def _is_shared_directory(value: object) -> bool:
-    """A directory below STATIC_ROOT becomes part of a Caddyfile."""
+    """Return True for a relative path. Below STATIC_ROOT, it needs plain names: it becomes part of a Caddyfile."""
     if isinstance(value, str) and Path(value).is_relative_to("STATIC_ROOT"):
         return bool(re.fullmatch(r"STATIC_ROOT(/\w[\w.~-]*)+/?", value, re.ASCII))
     return _is_relative_path(value)
@@ -120,9 +123,7 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     ),
     "CHECK_PATH": (_matches(r"/[!-~]*"), "the path of a page, like '/'"),
     "PUBLIC_UPLOADS": (
-        lambda value: (
-            isinstance(value, bool) or _list_of(_matches(r"(?=.)((?!\.\.?/)[^/*\0]+/)*([^/*\0]+\.\w+)?"))(value)
-        ),
+        lambda value: isinstance(value, bool) or _list_of(_matches(_UPLOADS))(value),
         "a list of files below MEDIA_ROOT, or of directories that end with a slash, like ['avatars/', 'default.png'], "
         "or True for all",
     ),
@@ -133,7 +134,7 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     ),
     "INCLUDE": (_list_of(_is_relative_path), "a list of paths, relative to manage.py, like ['static/dist', '**/*.mo']"),
 }
-assert list(_KEYS) == [each.name.upper() for each in fields(DeploySettings)]
+assert list(_KEYS) == [option.name.upper() for option in fields(DeploySettings)]
 
 
 def _describe_invalid(key: str, value: object) -> str:
@@ -147,16 +148,17 @@ def _describe_invalid(key: str, value: object) -> str:
 
 def _domain_advice(name: str) -> str:
     """Return what to write instead of an invalid domain, or ""."""
-    each = "The command takes one domain, and \"DOMAINS\" a list, like ['example.com', 'www.example.com']."
+    list_them = "The command takes one domain, and \"DOMAINS\" a list, like ['example.com', 'www.example.com']."
     if "*" in name or name.startswith("."):
-        return f"The machines get no certificates for wildcards, so name each domain. {each}"
+        return f"The machines get no certificates for wildcards, so name each domain. {list_them}"
     if re.search(r"\w[, ]+\w", name):
-        return each
+        return list_them
     host = re.sub(r"^https?://|\.?(:\d+)?(/.*)?$", "", unicodedata.normalize("NFKC", name).strip().lower())
     if "@" in host or _is_network(host) or _is_network(name):
         return "The site needs a domain, before the machines: litefs_deploy www.example.com root@203.0.113.1"
     # Python's codec "idna" turns ß into ss, which is another domain.
-    encoded = ".".join(it if it.isascii() else f"xn--{it.encode('punycode').decode()}" for it in host.split("."))
+    labels = (label if label.isascii() else f"xn--{label.encode('punycode').decode()}" for label in host.split("."))
+    encoded = ".".join(labels)
     if not _matches(_DOMAIN)(encoded):
         return ""
     if host.isascii():
@@ -165,7 +167,7 @@ def _domain_advice(name: str) -> str:
 
 
 def parse_deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
-    """Raise DeployError for the first mistake."""
+    """Return the validated settings. Raise DeployError for the first mistake."""
     for key, value in raw.items():
         if key not in _KEYS:
             near = get_close_matches(key.upper(), _KEYS, n=1)

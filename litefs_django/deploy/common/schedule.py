@@ -34,5 +34,5 @@ def in_zone(when: str, zone: str) -> str:
 
 def parse_next_run(text: str) -> datetime | None:
     """Return the next time in the output of `systemd-analyze calendar`; None for never."""
-    found = re.search(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", text.partition("Next elapse:")[2])
+    found = re.search(r"Next elapse:.*?(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", text, re.DOTALL)
     return datetime.fromisoformat(found[1]).replace(tzinfo=UTC) if found else None

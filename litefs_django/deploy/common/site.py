@@ -27,24 +27,19 @@ from litefs_django.deploy.errors import DeployError
 
 @dataclass(frozen=True, kw_only=True)
 class SiteSettings:
-    """The values that a deploy takes from the site's settings, as the machines will load them.
+    """The values that a deploy takes from the site's settings, as the machines will load them."""
 
-    `node_settings` are those that only a restart of litefs_run changes. `media_root` is relative to the deployed
-    directory, or "" if it is not in there. `not_uploads` are the prefixes in it that belong to other storages. Their
-    files may be private, and must not reach the default storage.
-    """
-
-    node_settings: Mapping[str, str]
+    node_settings: Mapping[str, str]  # those that only a restart of litefs_run changes
     run_path: str
-    stop_timeout: int
-    extras: Sequence[str]
-    application: str
+    stop_timeout: int  # seconds
+    extras: Sequence[str]  # of this package
+    application: str  # the dotted path of the WSGI or ASGI application
     is_asgi: bool
-    static_prefix: str
-    stores_uploads: bool
-    media_root: str
-    not_uploads: Sequence[str]
-    readers: Sequence[str] = ()
+    static_prefix: str  # STATIC_URL, or "" if Caddy cannot serve it
+    stores_uploads: bool  # the default storage is in the database
+    media_root: str  # relative to the deployed directory, or "" if it is not in there
+    not_uploads: Sequence[str]  # the prefixes of other storages in it, whose files may be private and are not imported
+    readers: Sequence[str] = ()  # the nodes that never become the primary
     has_database_cache: bool = False
     time_zone: str = ""
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
@@ -52,11 +47,11 @@ class SiteSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class Site(SiteSettings):
-    """`project` is the directory of manage.py, and `environment` has the site's own variables."""
+    """The settings of a site, together with its place on this computer and the options of its deploy."""
 
-    project: Path
+    project: Path  # the directory of manage.py
     deploy: DeploySettings
-    environment: Mapping[str, str]
+    environment: Mapping[str, str]  # the site's own variables
     import_paths: Sequence[str]  # relative to the deployed directory
 
     @property
@@ -106,5 +101,6 @@ def copy_database(path: Path, target: Path) -> Path:
 
 
 def check_texts(messages: Iterable[CheckMessage]) -> list[str]:
+    """Return the texts of the messages that are not silenced. They stay the same, so a later deploy knows them."""
     texts = (str(message).removeprefix("?: ") for message in messages if not message.is_silenced())
-    return sorted({re.sub(" at 0x[0-9a-f]+>", ">", text) for text in texts})  # so that a later deploy knows them
+    return sorted({re.sub(" at 0x[0-9a-f]+>", ">", text) for text in texts})

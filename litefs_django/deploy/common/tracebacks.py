@@ -6,6 +6,7 @@ import re
 
 _FRAME = r'(?P<indent>[ \t]*)  File "[^\n]*", line \d+[^\n]*\n(?:(?P=indent)  [^\n]*\n)*'
 _TRACEBACK = re.compile(rf"^(?:[^\n]*Traceback \(most recent call last\):\n)?{_FRAME}(?P<error>[^\n]*)", re.MULTILINE)
+_PLACE_AND_SOURCE = re.compile(r'(File "[^\n]*", line \d+[^\n]*)(?:\n[ \t]+(?!File ")(\S[^\n]*))?')
 _CHAIN = re.compile(
     r"\n\s*(?:The above exception was the direct cause|During handling of the above exception).*:\n\s*\n"
 )
@@ -20,9 +21,9 @@ def shorten(text: str) -> str:
 
     def replace(traceback: re.Match[str]) -> str:
         error = traceback["error"].strip()
-        frames = re.findall(r'(File "[^\n]*", line \d+[^\n]*)(?:\n[ \t]+(?!File ")(\S[^\n]*))?', traceback[0])
-        of_apps = [frame for frame in frames if not _OF_FRAMEWORK.search(frame[0])]
-        of_site = [frame for frame in of_apps if "-packages/" not in frame[0]]
+        frames = _PLACE_AND_SOURCE.findall(traceback[0])
+        of_apps = [(place, source) for place, source in frames if not _OF_FRAMEWORK.search(place)]
+        of_site = [(place, source) for place, source in of_apps if "-packages/" not in place]
         preferred = of_site or of_apps or frames
         place, source = preferred[-1]
         key = f"{place} {error}"

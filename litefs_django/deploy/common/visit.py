@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from enum import StrEnum
 from html.parser import HTMLParser
 from http.client import HTTPConnection, HTTPException
 from string import punctuation
@@ -28,22 +29,32 @@ _REFUSALS = (401, 403, 405, 406, 429)  # a site that works can answer so
 _MAX_REDIRECTS = 10
 _MAX_PAGE = 2 * 1024 * 1024  # bytes
 _MAX_IMAGES = 20
-_CONNECTIONS = 6
-_CROWD_TIMEOUT = 60.0  # seconds
-_LINKS = {"stylesheet": "stylesheet", "modulepreload": "script", "icon": "image"}  # the kind of asset for each rel
+_CONNECTIONS = 6  # as in browsers
+_OVERLOAD_TIMEOUT = 60.0  # seconds
 _LOCALHOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|::1")
+# The query of an asset's URL, or the hash in its name, as in "a.js?v=2", "a.0123456789ab.js" and "a-BxK3_d9q.js".
+_VERSION = re.compile(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))")
+
+
+class _Kind(StrEnum):
+    STYLESHEET = "stylesheet"
+    SCRIPT = "script"
+    IMAGE = "image"
+
+
+_LINKS = {"stylesheet": _Kind.STYLESHEET, "modulepreload": _Kind.SCRIPT, "icon": _Kind.IMAGE}  # by the attribute rel
 
 
 @dataclass(frozen=True)
 class Response:
-    """Without a response, `status` is 0 and `error` has the reason. `html` is None for other types of content."""
+    """The answer to a GET request. Its text completes a sentence that begins with the URL."""
 
-    status: int
-    location: str = ""
-    html: str | None = None
+    status: int  # 0 without an answer
+    location: str = ""  # of a redirect
+    html: str | None = None  # None for other types of content
     cookies: Sequence[str] = ()
-    policy: str = ""
-    error: str = ""
+    policy: str = ""  # the header Content-Security-Policy
+    error: str = ""  # the reason why there is no answer
     is_overloaded: bool = False
 
     @property
@@ -62,11 +73,11 @@ Get = Callable[[str, Mapping[str, str]], Response]  # takes a URL and headers
 
 @dataclass
 class Findings:
-    """The keys of `flaws` stay the same across releases. `is_down` is True if visitors get an error for the page."""
+    """The result of a visit. A deploy compares the keys of `flaws` and `refusals` with those of the old release."""
 
     flaws: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
-    is_down: bool = False
+    is_down: bool = False  # visitors get an error for the page
     # Images with a 403. They are flaws only if they are uploads, because a view may refuse strangers on purpose.
     refusals: dict[str, str] = field(default_factory=dict)
 
@@ -76,7 +87,7 @@ def fetch(connect: Callable[[str], socket.socket], url: str, headers: Mapping[st
 
     Repeat it for up to a minute while the server refuses it as overloaded.
     """
-    deadline = time.monotonic() + _CROWD_TIMEOUT
+    deadline = time.monotonic() + _OVERLOAD_TIMEOUT
     while True:
         response = _fetch_once(connect, url, headers)
         if not response.is_overloaded or time.monotonic() >= deadline:
@@ -124,27 +135,27 @@ def _is_local(url: str) -> bool:
     return bool(_LOCALHOST.fullmatch(urlsplit(url).hostname or ""))
 
 
-def _kind_of(tag: str, values: Mapping[str, str]) -> str:
+def _kind_of(tag: str, attributes: Mapping[str, str]) -> _Kind | None:
     if tag == "link":
-        relations = values.get("rel", "").lower().split()
-        return next((kind for relation, kind in _LINKS.items() if relation in relations), "")
-    if tag == "script" and re.fullmatch("|module|.*/javascript", values.get("type", "").lower()):
-        return "script"
-    return "image" if tag == "img" else ""
+        relations = attributes.get("rel", "").lower().split()
+        return next((kind for relation, kind in _LINKS.items() if relation in relations), None)
+    if tag == "script" and re.fullmatch("|module|.*/javascript", attributes.get("type", "").lower()):
+        return _Kind.SCRIPT
+    return _Kind.IMAGE if tag == "img" else None
 
 
 class _Assets(HTMLParser):
-    """`kinds` has "stylesheet", "script" or "image" for each URL."""
+    """Collects the kind of each asset of a page, by its absolute URL."""
 
     def __init__(self, url: str) -> None:
         super().__init__()
-        self.kinds: dict[str, str] = {}
+        self.kinds: dict[str, _Kind] = {}
         self._base = url
         self._open_templates = 0
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        values = {name: (value or "").strip() for name, value in attrs}
-        reference = values.get("href" if tag in ("base", "link") else "src")
+        attributes = {name: (value or "").strip() for name, value in attrs}
+        reference = attributes.get("href" if tag in ("base", "link") else "src")
         if tag == "template":
             self._open_templates += 1
         # A browser loads nothing inside a <template>.
@@ -153,11 +164,11 @@ class _Assets(HTMLParser):
         url = _join(self._base, reference)
         if not url:
             return
-        kind = _kind_of(tag, values)
+        kind = _kind_of(tag, attributes)
         if tag == "base":
             self._base = url
-        elif kind == "image":
-            self.kinds.setdefault(url, kind)
+        elif kind is _Kind.IMAGE:
+            self.kinds.setdefault(url, kind)  # the other kinds are checked more strictly
         elif kind:
             self.kinds[url] = kind
 
@@ -166,15 +177,15 @@ class _Assets(HTMLParser):
             self._open_templates -= 1
 
 
-def _find_assets(url: str, page: Response) -> dict[str, str]:
+def _find_assets(url: str, page: Response) -> dict[str, _Kind]:
     parser = _Assets(url)
     html = page.html or ""
     with suppress(AssertionError):  # for an unknown "<![" section
         parser.feed(html)
     kinds = parser.kinds
     if "upgrade-insecure-requests" in page.policy + html:
-        kinds = {re.sub("^http:", "https:", each): kind for each, kind in kinds.items()}
-    images = [asset for asset, kind in kinds.items() if kind == "image"]
+        kinds = {re.sub("^http:", "https:", asset): kind for asset, kind in kinds.items()}
+    images = [asset for asset, kind in kinds.items() if kind is _Kind.IMAGE]
     for image in images[_MAX_IMAGES:]:
         del kinds[image]
     return kinds
@@ -193,6 +204,7 @@ class Visit:
         self._checks_asset = checks_asset
         self._cookies: dict[str, str] = {}
         self._found = Findings()
+        self.flawed_urls: dict[str, str] = {}  # the page or the asset of a flaw, by the flaw's key
 
     def check(self, path: str) -> Findings:
         """Load the page with its assets from the first domain, and the page alone from the others."""
@@ -210,6 +222,7 @@ class Visit:
         return self._found
 
     def _check_page(self, domain: str, path: str) -> None:
+        """Check the page with its assets. For a site without a home page, check the admin's login instead."""
         url, page = self.follow(f"https://{domain}{path}")
         if page and page.status == 404 and path == urlsplit(url).path == "/":
             missing = f"{url} {page}"
@@ -222,6 +235,7 @@ class Visit:
         self._judge_page(domain, path, url, page)
 
     def _judge_page(self, domain: str, path: str, url: str, page: Response | None) -> None:
+        """Record the result of the request for `path`, whose redirects have led to `url`."""
         found = self._found
         if page is None and _is_local(url):
             found.flaws[domain] = f"{path} redirects to {url}, on the visitor's own computer. Correct the site's URL."
@@ -229,6 +243,7 @@ class Visit:
             found.warnings.append(f"{path} redirects to {urlsplit(url).netloc}, which was not checked.")
         elif flaw := _page_flaw(url, page):
             found.flaws[domain] = flaw
+            self.flawed_urls[domain] = url
             found.is_down = page.status != 404
         elif page.status in _REFUSALS:
             found.warnings.append(f"{url} {page}, so no page was checked. Name a public one in {_CHECK_PATH}.")
@@ -240,16 +255,16 @@ class Visit:
         return parts.scheme in ("http", "https") and parts.hostname in self._domains and parts.port in (None, 80, 443)
 
     def follow(self, url: str, accept: str = "text/html,*/*;q=0.8") -> tuple[str, Response | None]:
-        """Return the last URL and its response; None if it belongs to another site."""
+        """Follow the redirects, and return the last URL with its response. Another site's URL gets None instead."""
         for _ in range(_MAX_REDIRECTS):
             if not self._is_own(url):
                 return url, None
             url = last = urlsplit(url)._replace(scheme="https").geturl()  # as Caddy does on port 80
             headers = {"Accept": accept, "User-Agent": "litefs_deploy"}
             if self._cookies:
-                headers["Cookie"] = "; ".join(self._cookies.copy().values())
+                headers["Cookie"] = "; ".join(self._cookies.copy().values())  # other threads add cookies
             response = self._get(url, headers)
-            self._cookies |= {each.partition("=")[0]: each.partition(";")[0] for each in response.cookies}
+            self._cookies |= {cookie.partition("=")[0]: cookie.partition(";")[0] for cookie in response.cookies}
             if not response.location:
                 return last, response
             url = _join(url, response.location)
@@ -257,35 +272,51 @@ class Visit:
         return without_query, response
 
     def _check_assets(self, url: str, page: Response) -> None:
+        """Load the page's assets. A broken stylesheet or script is a flaw, and a broken image only a warning."""
         kinds = _find_assets(url, page)
         with ThreadPoolExecutor(_CONNECTIONS) as pool:
-            flaws = list(pool.map(self._asset_flaw, kinds, kinds.values()))
-        for (asset, kind), flaw in zip(kinds.items(), flaws, strict=True):
-            if flaw and kind == "image":
-                self._found.warnings.append(f"The image {asset} {flaw}")
-                if flaw.endswith(_PUBLISH):  # a page may show other images at each visit, so they share one key
-                    self._found.refusals.setdefault("refused image", f"The image {asset} {flaw}")
-            elif flaw:
-                without_version = re.sub(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))", "", asset)
-                self._found.flaws[without_version] = f"The {kind} {asset} {flaw}"
+            responses = list(pool.map(self._load_asset, kinds, kinds.values()))
+        for (asset, kind), response in zip(kinds.items(), responses, strict=True):
+            flaw = _address_flaw(asset, kind) if response is None else _asset_flaw(response, kind)
+            if not flaw:
+                continue
+            text = f"The {kind} {asset} {flaw}"
+            if kind is not _Kind.IMAGE:
+                key = _VERSION.sub("", asset)
+                self._found.flaws[key] = text
+                self.flawed_urls[key] = asset
+                continue
+            self._found.warnings.append(text)
+            if response and response.status == 403:
+                # A page may show other images at each visit, so they share one key.
+                self._found.refusals.setdefault("refused image", text)
 
-    def _asset_flaw(self, url: str, kind: str) -> str:
-        if _is_local(url):
-            return "is on the visitor's own computer. Turn the development mode off, and build the assets."
-        if url.startswith("http:") and kind != "image":
-            return "is blocked by browsers. Load it with https://."
-        if not self._checks_asset(urlsplit(url).path):
-            return ""
+    def _load_asset(self, url: str, kind: _Kind) -> Response | None:
+        """Return the response; None if a browser would not load the asset from the site, or if it is not checked."""
+        if _address_flaw(url, kind) or not self._checks_asset(urlsplit(url).path):
+            return None
         _, response = self.follow(url, "*/*")
-        if response is None or response.status == 429:
-            return ""
-        if 200 <= response.status < 300:
-            return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""
-        if response.status == 403:
-            return f"{response}. {_PUBLISH}"
-        if response.status == 404 and kind != "image":
-            return f'{response}. Check STATIC_URL, and that LITEFS_DEPLOY["BUILD"] creates and collects the file.'
-        return f"{response}."
+        return response
+
+
+def _address_flaw(url: str, kind: _Kind) -> str:
+    if _is_local(url):
+        return "is on the visitor's own computer. Turn the development mode off, and build the assets."
+    if url.startswith("http:") and kind is not _Kind.IMAGE:
+        return "is blocked by browsers. Load it with https://."
+    return ""
+
+
+def _asset_flaw(response: Response, kind: _Kind) -> str:
+    if response.status == 429:  # a rate limit says nothing about the asset
+        return ""
+    if 200 <= response.status < 300:
+        return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""
+    if response.status == 403:
+        return f"{response}. {_PUBLISH}"
+    if response.status == 404 and kind is not _Kind.IMAGE:
+        return f'{response}. Check STATIC_URL, and that LITEFS_DEPLOY["BUILD"] creates and collects the file.'
+    return f"{response}."
 
 
 def page_problem(get: Callable[[str], Response], domain: str, path: str) -> str:

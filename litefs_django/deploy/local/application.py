@@ -25,6 +25,7 @@ from litefs_django.deploy.on_machine.site_log import print_warnings
 
 
 def migrate() -> None:
+    """Apply the migrations, and create the tables of database caches."""
     call_command("litefs_migrate", verbosity=0)
     for alias in conf.databases():
         call_command("createcachetable", database=alias, verbosity=0)
@@ -51,7 +52,7 @@ def find_static(name: str, *more: str | None) -> str | None:
     """Return the file's path. Also look in STATIC_ROOT, where some packages write, and in `more` directories."""
     with suppress(SuspiciousFileOperation, ValueError):
         found = finders.find(name) if name and apps.is_installed("django.contrib.staticfiles") else None
-        paths = [found, *(safe_join(each, name) for each in (settings.STATIC_ROOT, *more) if each)]
+        paths = [found, *(safe_join(root, name) for root in (settings.STATIC_ROOT, *more) if root)]
         return next((path for path in paths if path and os.path.isfile(path)), None)
     return None
 
@@ -66,6 +67,6 @@ def static_names() -> Iterator[str]:
 
 
 def static_name(path: str) -> str | None:
-    """Return the name in this path of a URL; None unless Caddy would serve it."""
+    """Return the name of the static file at this path of a URL; None unless the path is below STATIC_URL."""
     prefix = settings.STATIC_URL or ""
     return path.removeprefix(prefix) if prefix.strip("/") and path.startswith(prefix) else None

@@ -22,10 +22,10 @@ _LINKED_LEVELS = 2  # above the project, where sites look for an .env or a front
 
 @dataclass(frozen=True)
 class Disk:
-    """`directory` is that of the node. `places` are the real directories that it has copies of, the project first."""
+    """The files of one node."""
 
-    directory: Path
-    places: Sequence[Path]
+    directory: Path  # that of the node
+    places: Sequence[Path]  # the real directories that it has copies of, the project first
 
     def copy_of(self, real: Path) -> Path:
         return self.directory / "disk" / real.relative_to("/")
@@ -46,7 +46,7 @@ class Disk:
             path = self.own(str(value))
             return value if path == str(value) else kind(path)
         if kind is dict:
-            changed = {key: it if NO_PATH.search(str(key)) else self.with_own_paths(it) for key, it in value.items()}
+            changed = value | {key: self.with_own_paths(value[key]) for key in value if not NO_PATH.search(str(key))}
         elif kind in (list, tuple):
             changed = kind(map(self.with_own_paths, value))
         else:
@@ -69,7 +69,7 @@ class Disk:
             link.symlink_to(target)
 
     def redirect_storages(self) -> None:
-        """Also move the storages whose location no setting names."""
+        """Patch FileSystemStorage to use the node's paths, also for a location that no setting names."""
         from django.core.files.storage import FileSystemStorage
 
         location = vars(FileSystemStorage)["location"]  # a cached_property
@@ -99,7 +99,7 @@ def fill(disks: Sequence[Disk], *, without: Collection[Path], writable: Collecti
     places = disks[0].places
     read_only = []
     for place in filter(os.path.isdir, places):
-        read_only += copy_project(place, [it.copy_of(place) for it in disks], without=without, writable=writable)
+        read_only += copy_project(place, [disk.copy_of(place) for disk in disks], without=without, writable=writable)
     for disk in disks:
         for place in places:
             disk.copy_of(place).mkdir(parents=True, exist_ok=True)

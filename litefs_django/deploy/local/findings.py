@@ -1,8 +1,9 @@
-"""The deploy's findings about what would not work on several machines, for the start of the local nodes."""
+"""The deploy's findings about what would not work on several machines, as litefs_local prints them."""
 
 from __future__ import annotations
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,18 +15,23 @@ from django.db import connections
 
 from litefs_django import conf
 from litefs_django.checks.caches_sessions_uploads import further_storages, is_shared, local_storages
+from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.local.application import static_names
 from litefs_django.deploy.local.local_site import LocalSite, deploy_settings
-from litefs_django.deploy.on_machine.site_files.unshared import adding_line
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, adding_line, find_unshared
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
 from litefs_django.deploy.review.app_checks import check_uploads
-from litefs_django.deploy.review.description import cluster_warnings
 from litefs_django.deploy.review.findings import Finding, listing
-from litefs_django.deploy.review.settings_checks import SettingsChecks
+from litefs_django.deploy.review.job_checks import check_workers
+from litefs_django.deploy.review.local_visit import as_unshared
+from litefs_django.deploy.review.settings_checks import check_local_servers
 
 _TITLE = "These settings cause problems on several nodes:"
+_MIN_PAUSE = 1.0  # seconds between two searches for written files
+_PAUSE_FACTOR = 20  # of a search's processor time, for large projects
 
 
 def place_for_options(directory: Path) -> str:
@@ -51,7 +57,7 @@ def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
     if outside := {location for location in locations.values() if root not in Path(location).parents}:
         hint = f"Give the uploads a directory of their own inside the project, instead of {listing(outside)}."
         return Finding("W006", message, hint)
-    line = _sharing_line(os.path.relpath(location, root) for location in locations.values())
+    line = adding_line("SHARED_DIRECTORIES", (os.path.relpath(location, root) for location in locations.values()))
     return Finding("W006", message, _sharing_hint(root), [line])
 
 
@@ -59,18 +65,14 @@ def _sharing_hint(directory: Path) -> str:
     return f"Let the nodes share the files. Add to {place_for_options(directory)}:"
 
 
-def _sharing_line(names: Iterable[str]) -> str:
-    return adding_line("SHARED_DIRECTORIES", names)
-
-
 def of_settings(site: LocalSite) -> Iterator[Finding]:
     """Yield the findings that need the site's own settings."""
-    aliases = defaultdict(list)
+    by_engine = defaultdict(list)
     for alias in replaced_engines():
         if alias not in site.engines:
-            aliases[settings.DATABASES[alias]["ENGINE"]].append(alias)
-    for each in aliases.values():
-        yield as_replaced_engine(each, is_deployed=bool(site.deployed))
+            by_engine[settings.DATABASES[alias]["ENGINE"]].append(alias)
+    for aliases in by_engine.values():
+        yield as_replaced_engine(aliases, is_deployed=bool(site.deployed))
     project = Project(
         directory=site.directory,
         root=site.root,
@@ -80,16 +82,15 @@ def of_settings(site: LocalSite) -> Iterator[Finding]:
         loaded=site.loaded,
     )
     with suppress(DeployError):  # this check needs git, and the nodes do not
-        yield from _check_written(site, project)
-    checks = SettingsChecks(project, site.loaded, site.root, {})
-    for finding in checks.check_local_servers():
-        yield replace(finding, hint=_first_sentence(finding.hint), lines=())
-    for finding in checks.check_workers():
+        yield from _check_paths(site, project)
+    yield from check_local_servers(project, site.loaded)
+    for finding in check_workers(project, site.loaded):
         yield finding if site.deployed else replace(finding, hint="Add to your settings:")
 
 
-def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
-    """Each machine may have its own logs. Caches and storages have their own findings."""
+def _check_paths(site: LocalSite, project: Project) -> Iterator[Finding]:
+    """Report the paths in the settings to which each node would write for itself."""
+    # Each node may have its own logs. Caches and storages have their own findings.
     written = {
         place: path
         for place, path in project.written_paths.items()
@@ -98,19 +99,17 @@ def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
     }
     databases = {place: path for place, path in written.items() if project.is_local_data(place)}
     directories = {place: path for place, path in written.items() if place not in databases}
-    fixes: Sequence[tuple[Mapping[str, Path], str, Sequence[str]]] = (
-        (directories, _sharing_hint(site.directory), [_sharing_line(map(project.name, directories.values()))]),
-        (
-            databases,
-            "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey with huey>=3.5.5 for Huey's queue.",
-            [],
-        ),
-    )
-    for paths, hint, lines in fixes:
-        if paths:
-            code = "W103" if all(map(project.keeps, paths.values())) else "E112"
-            message = f"{listing(paths)}: a file that one node writes there is missing on the others."
-            yield Finding(code, message, hint, lines)
+    line = adding_line("SHARED_DIRECTORIES", map(project.name, directories.values()))
+    yield from _check_written(project, directories, _sharing_hint(site.directory), [line])
+    hint = "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey with huey>=3.5.5 for Huey's queue."
+    yield from _check_written(project, databases, hint, [])
+
+
+def _check_written(project: Project, paths: Mapping[str, Path], hint: str, lines: list[str]) -> Iterator[Finding]:
+    if paths:
+        code = "W103" if all(map(project.keeps, paths.values())) else "E112"
+        message = f"{listing(paths)}: a file that one node writes there is missing on the others."
+        yield Finding(code, message, hint, lines)
 
 
 def replaced_engines() -> list[str]:
@@ -143,7 +142,7 @@ def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
 
 
 def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE, *, shortens_hints: bool = True) -> str:
-    """Return a paragraph with the findings that are not silenced, or ""."""
+    """Return a paragraph with the findings that are not silenced, or "". A hint with code is never shortened."""
     silenced = {*settings.SILENCED_SYSTEM_CHECKS, *site.deployed.get("SILENCED_SYSTEM_CHECKS", ())}
     has_options = bool(site.deployed) or "LITEFS_DEPLOY" in site.loaded.values
     lines = []
@@ -164,3 +163,30 @@ def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE,
 
 def _first_sentence(text: str) -> str:
     return f"{text.partition('. ')[0].removesuffix('.')}."
+
+
+class WrittenFiles:
+    """Searches the nodes' disks for files that only one of them has. Create it once the project is copied."""
+
+    def __init__(self, site: LocalSite) -> None:
+        self._site = site
+        self._since = time.time_ns()
+        self._reported: set[str] = set()
+        self.due = 0.0  # the time.monotonic() for the next call of `report`
+
+    def report(self) -> str:
+        """Return a paragraph with the directories that are new since the last call, or ""."""
+        began = time.thread_time()
+        new = {found.directory: found for found in self._find() if found.directory not in self._reported}
+        self._reported.update(new)
+        self.due = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * (time.thread_time() - began))
+        findings = (as_unshared(found, place_for_options(self._site.directory)) for found in new.values())
+        return summarize(findings, self._site, "Warning: the nodes have different files:", shortens_hints=False)
+
+    def _find(self) -> Iterator[Unshared]:
+        site = self._site
+        for disk in site.disks.values():
+            # These are shared, have their own findings, or belong to one node on purpose.
+            skipped = [disk.copy_of(path) for path in (*site.data_directories, *site.shared.values())]
+            yield from find_unshared(disk.copy_of(site.directory), disk.copy_of(site.root), self._since, skipped)
+            yield from find_unshared(None, disk.directory / "static", self._since, collected=static_names())

@@ -11,7 +11,10 @@ from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 
 
 def main(program: str, *arguments: str) -> None:
-    """Python's part of the isolation ends with exec. A program that loads the settings enters it again."""
+    """Replace this process by the program. Only Python with a script or with -m starts in ISOLATED_PYTHON.
+
+    Python's part of the isolation ends with exec. Any other program enters it again when it loads the settings.
+    """
     if re.fullmatch(r"python[\d.]*", program):
         has_options = not arguments or (arguments[0].startswith("-") and arguments[0] != "-m")
         command = [sys.executable] if has_options else list(ISOLATED_PYTHON)

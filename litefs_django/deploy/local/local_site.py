@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from django.conf import global_settings, settings
 
@@ -19,12 +19,12 @@ from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.caches_sessions_uploads import further_storages, is_on_disk, local_storages
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT
-from litefs_django.deploy import node_settings
+from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import local_uploads, unused_media_root
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.local.disks import NO_PATH, built_static
+from litefs_django.deploy.local.disks import NO_PATH, Disk, built_static
 from litefs_django.deploy.local.workspace import NAMES
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC
 from litefs_django.deploy.packing.import_paths import is_in_project
@@ -32,66 +32,80 @@ from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 
+_USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES", "WORKERS")  # of LITEFS_DEPLOY
+
 
 class LocalSite:
-    """`directory` is that of manage.py. `loaded` has the settings of this command.
+    """Decides what the local nodes copy and share.
 
-    `deployed` has those of litefs_settings.py. It is empty without that file, and after a `deployment_error`.
+    The nodes run with the settings for development. They take the choices of a deploy, such as workers and shared
+    directories, from litefs_settings.py, or from the settings for development if the project has no such file yet.
     """
 
-    def __init__(self, directory: Path, temporary: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, workspace: Path) -> None:
+        self.directory = directory  # that of manage.py
+        self.workspace = workspace
         self.loaded = _current_settings()
-        self.deployed: Mapping[str, Any] = {}
-        self.deployment_error = ""
-        self.online_reason = ""
-        file = SettingsFile.read(directory, PRODUCTION)
-        if file.text:
-            try:
-                loaded = file.load(Loader.for_checkout(directory, temporary))[1]
-            except DeployError as error:
-                self.deployment_error = str(error)
-            else:
-                self.deployed = loaded.values
-                self.online_reason = loaded.online_reason
+        self.deployed: Mapping[str, Any] = {}  # the values of litefs_settings.py, if it exists and loads
+        self.warning = ""  # about the loading of that file
+        self._file = SettingsFile.read(directory, PRODUCTION)
+        if self._file.text:
+            self._load_deployed()
         values = self.deployed or self.loaded.values
-        self._options = values.get("LITEFS_DEPLOY", {})
-        deploy = deploy_settings(self._options)
+        deploy = deploy_settings(values.get("LITEFS_DEPLOY", {}))
+        # BUILD does not run here, so one node writes these files, and the others need them.
         built = [f"{STATIC}/{name}" for name in built_static(values)]
         self.deploy = replace(deploy, shared_directories=list(dict.fromkeys([*deploy.shared_directories, *built])))
 
+    def _load_deployed(self) -> None:
+        try:
+            _, loaded = self._file.load(Loader.for_checkout(self.directory, self.workspace))
+        except DeployError as error:
+            self.warning = f"the nodes ignore {layout.SETTINGS_FILE}. {error}"
+            return
+        self.deployed = loaded.values
+        if loaded.online_reason:
+            self.warning = (
+                f"{layout.SETTINGS_FILE} was loaded with the network and production's secrets, because "
+                f"{loaded.online_reason}."
+            )
+
     def assume_readers(self, console: Console) -> None:
         """Decide who may read the uploads, unless the owner has."""
-        is_decided = self.deployed or self.deployment_error or "PUBLIC_UPLOADS" in self._options
+        is_decided = self._file.text or "PUBLIC_UPLOADS" in self.loaded.values.get("LITEFS_DEPLOY", {})
         if not is_decided and upload_access.has_uploads():
             self.deploy = replace(self.deploy, public_uploads=upload_access.assume(console, "The nodes assume") or [])
 
     @cached_property
     def engines(self) -> dict[str, str]:
         """Each ENGINE that extends this app's backend, by alias. The nodes keep these."""
-        databases = [*settings.DATABASES.items(), *self.deployed.get("DATABASES", {}).items()]
-        return {alias: it["ENGINE"] for alias, it in databases if conf.uses_litefs(it) and it["ENGINE"] != conf.ENGINE}
+        return {
+            alias: database["ENGINE"]
+            for alias, database in (*settings.DATABASES.items(), *self.deployed.get("DATABASES", {}).items())
+            if conf.uses_litefs(database) and database["ENGINE"] != conf.ENGINE
+        }
 
     @property
     def media_root(self) -> Path:
         return Path(settings.MEDIA_ROOT) if settings.MEDIA_ROOT else unused_media_root(self.directory)
 
     @property
-    def place_of_uploads(self) -> str:
-        """The choice of litefs_settings.py, or else that of a first deploy: "directory", "disk", "database", or ""."""
-        has_own_directory = self._has_only_data(self.media_root.resolve())
-        if has_own_directory and self.deployed.get(SHARES_MEDIA_ROOT, not self.deployed and is_on_disk("default")):
+    def place_of_uploads(self) -> Literal["directory", "disk", "database"]:
+        """Where the default storage has its files: in a shared directory, on each node's disk, or in the database."""
+        # A first deploy shares MEDIA_ROOT if the default storage is on the disk.
+        is_shared = self.deployed.get(SHARES_MEDIA_ROOT) if self.deployed else is_on_disk("default")
+        if is_shared and self._has_only_data(self.media_root.resolve()):
             return "directory"
-        storage = self.deployed.get("STORAGES", {}).get("default", {})
-        if storage == global_settings.STORAGES["default"]:
-            return "disk"
-        return "database" if storage.get("BACKEND") == node_settings.STORAGE else ""
+        return "disk" if self._deployed_storage == global_settings.STORAGES["default"] else "database"
 
     @property
     def signs_uploads(self) -> bool:
         """True if litefs_settings.py gives the machines one of our storages, whichever the site's own settings have."""
-        backend = self.deployed.get("STORAGES", {}).get("default", {}).get("BACKEND")
-        return backend in (node_settings.STORAGE, node_settings.SHARED_STORAGE)
+        return self._deployed_storage.get("BACKEND") in (node_settings.STORAGE, node_settings.SHARED_STORAGE)
+
+    @property
+    def _deployed_storage(self) -> Any:
+        return self.deployed.get("STORAGES", {}).get("default", {})
 
     @property
     def shared(self) -> dict[str, Path]:
@@ -109,15 +123,19 @@ class LocalSite:
 
     @cached_property
     def root(self) -> Path:
-        """The directory of manage.py, or as much of its repository as the settings use."""
-        above = [self.directory, *(it for it in self.directory.parents if not _is_shared(it))]
-        repository = next((it for it in above if exists(it / ".git")), None)
-        module = getattr(sys.modules.get(settings.SETTINGS_MODULE or ""), "__file__", None) or self.directory
-        used = [Path(module).resolve(), *self.named_paths.values()]
+        """The top of the copy: the lowest directory with manage.py and with all that the settings use of the project.
+
+        The project is the git repository. Without one, only a setting like BASE_DIR can name a directory further up.
+        """
+        candidates = [self.directory, *(parent for parent in self.directory.parents if not _is_general(parent))]
+        repository = next((directory for directory in candidates if exists(directory / ".git")), None)
+        module = sys.modules.get(settings.SETTINGS_MODULE or "")
+        settings_file = Path(getattr(module, "__file__", None) or self.directory).resolve()
+        used = [settings_file, *self.named_paths.values()]
         if repository is None:
-            inside = [it for it in used if it in above]
+            inside = [path for path in used if path in candidates]
         else:
-            inside = [it for it in used if is_in_project(it, repository)]
+            inside = [path for path in used if is_in_project(path, repository)]
         return Path(os.path.commonpath([self.directory, *inside]))
 
     @cached_property
@@ -138,10 +156,9 @@ class LocalSite:
     @cached_property
     def data_directories(self) -> list[Path]:
         """The directories in which the nodes can write, wherever they are, and however many files they have."""
-        kept = [
-            (self.directory / name).resolve() for name in (*self.deploy.directories, *self.deploy.shared_directories)
-        ]
-        return list(filter(self._has_only_data, {*self.storages.values(), *kept}))
+        listed = (*self.deploy.directories, *self.deploy.shared_directories)
+        paths = {*self.storages.values(), *((self.directory / name).resolve() for name in listed)}
+        return [path for path in paths if self._has_only_data(path)]
 
     @property
     def places(self) -> list[Path]:
@@ -151,6 +168,11 @@ class LocalSite:
             if not any(map(path.is_relative_to, places)):
                 places.append(path)
         return places
+
+    @cached_property
+    def disks(self) -> dict[str, Disk]:
+        """The files of each node, by its name."""
+        return {name: Disk(self.workspace / name, self.places) for name in NAMES}
 
     def check_shared(self) -> None:
         """Raise DeployError if a listed directory cannot be shared."""
@@ -163,26 +185,25 @@ class LocalSite:
                 )
 
     def _has_only_data(self, path: Path) -> bool:
-        return not self.directory.is_relative_to(path) and not _is_shared(path)
+        """Return True unless the directory contains the project, or belongs to no single project."""
+        return not self.directory.is_relative_to(path) and not _is_general(path)
 
 
 def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
     """Return the part of LITEFS_DEPLOY that applies to the local nodes. Raise DeployError."""
-    used = {
-        key: raw[key]
-        for key in ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES", "WORKERS")
-        if key in raw
-    }
+    used = {key: raw[key] for key in _USED_KEYS if key in raw}
+    # DOMAINS and MACHINES are required, and the checks count the machines.
     return parse_deploy_settings({**used, "DOMAINS": ["site.localhost"], "MACHINES": {name: name for name in NAMES}})
 
 
-def _is_shared(directory: Path) -> bool:
-    """Return True for a directory that belongs to no single project."""
-    shared = (os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/var/tmp")
-    return any(Path(each).resolve().is_relative_to(directory) for each in shared)
+def _is_general(directory: Path) -> bool:
+    """Return True for the home directory, a temporary directory, and the directories above these."""
+    general = (os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/var/tmp")
+    return any(Path(path).resolve().is_relative_to(directory) for path in general)
 
 
 def _current_settings() -> LoadedSettings:
+    """Return the settings of this process in the form that the deploy's checks take."""
     values: dict[str, Any] = {"LITEFS": {}}
     own = vars(settings)["_wrapped"]  # it does not warn about deprecated settings
     for name in dir(own):

@@ -14,7 +14,7 @@ _WORKER_EXIT = re.compile(r"primary-(\d+ exited: .*)")
 
 
 def for_developer(line: str) -> str:
-    """Return the line as the launcher prints it, or ""."""
+    """Return a node's line as the launcher prints it; "" for a line about the internals of the cluster."""
     found = _SUPERVISED.fullmatch(line)
     if found is None:
         return line
@@ -37,7 +37,7 @@ class Roles:
         self._last_seen = time.monotonic()
 
     def update(self, primary: str | None, running: Collection[str]) -> str:
-        """Return "" if nothing has changed."""
+        """Take the current primary and the running nodes. Return a sentence if that is a change, or else ""."""
         has_majority = len(running) > 1
         if not has_majority:
             primary = None  # its lease is about to expire

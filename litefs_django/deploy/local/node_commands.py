@@ -6,21 +6,21 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
-from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
-from litefs_django.deploy.local.workspace import Address, Workspace
-from litefs_django.deploy.review.settings_checks import WORKERS
+from litefs_django.deploy.local.nodes import NodeError, descendants, handling_signals, send_signal
+from litefs_django.deploy.local.workspace import Workspace
+from litefs_django.deploy.review.job_checks import WORKERS
 
 _STOP_TIMEOUT = 3.0  # seconds
-_WORKER_NAMES = {"db_worker", *(line.split()[2] for line in WORKERS.values() if "manage.py" in line)}
+_WORKER_NAMES = {"db_worker", *(line.removeprefix("python manage.py ") for line in WORKERS.values())}
 
 
 def run_on_primary(workspace: Workspace, arguments: Sequence[str], timeout: float) -> int:
-    """Return the exit code. The worker of a known task queue starts again on each new primary."""
+    """Run a command, and return its exit code. The worker of a known task queue starts again on each new primary."""
     is_worker = arguments[0] in _WORKER_NAMES
     while True:
         name = wait_for(workspace.primary, timeout, pause=0.1)
@@ -38,36 +38,30 @@ def run_on_primary(workspace: Workspace, arguments: Sequence[str], timeout: floa
 
 
 def run(workspace: Workspace, name: str, arguments: Sequence[str], *, needs_primary: bool = False) -> int | None:
-    """Return the exit code, or None if the node has ended the command."""
-    with workspace.in_use():
-        node = workspace.read()[name]
+    """Run a command, and return its exit code.
 
-        def may_continue() -> bool:
-            is_same_run = workspace.addresses().get(name) == node
-            return is_same_run and (not needs_primary or workspace.primary() in (name, None))
+    Stop it and return None if its node stops. With `needs_primary`, also do so if another node becomes the primary.
+    """
 
-        return _run_while(may_continue, node, arguments)
-
-
-def _run_while(may_continue: Callable[[], bool], node: Address, arguments: Sequence[str]) -> int | None:
-    command = [*ISOLATED_PYTHON, "manage.py", *arguments]
-    process = subprocess.Popen(command, cwd=node.directory, env=os.environ | node.variables, close_fds=False)
+    def may_continue() -> bool:
+        is_same_run = workspace.addresses().get(name) == node
+        return is_same_run and (not needs_primary or workspace.primary() in (name, None))
 
     def forward(number: int, frame: object) -> None:
         if number != signal.SIGINT or not _is_in_foreground():  # the terminal sends Ctrl-C to both processes
             process.send_signal(number)
 
-    handlers = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-    try:
-        while may_continue():
-            with suppress(subprocess.TimeoutExpired):
-                code = process.wait(0.1)
-                return code if code >= 0 else 128 - code
-        _stop(process)
-        return None
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+    with workspace.in_use():
+        node = workspace.read()[name]
+        command = [*ISOLATED_PYTHON, "manage.py", *arguments]
+        process = subprocess.Popen(command, cwd=node.directory, env=os.environ | node.variables, close_fds=False)
+        with handling_signals(forward):
+            while may_continue():
+                with suppress(subprocess.TimeoutExpired):
+                    code = process.wait(0.1)
+                    return code if code >= 0 else 128 - code  # as a shell reports a signal
+            _stop(process)
+    return None
 
 
 def _is_in_foreground() -> bool:

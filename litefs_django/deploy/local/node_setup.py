@@ -6,7 +6,7 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from django.conf import settings
@@ -20,6 +20,8 @@ from litefs_django.deploy.packing.import_paths import import_paths, is_in_projec
 
 SETTINGS = "litefs_django.deploy.local.cluster_settings"
 IMPORTED = "imported"  # the servers and the workers wait for this file in the workspace
+_CONFIG = "python:litefs_django.deploy.local.gunicorn_config"  # not the project's gunicorn.conf.py
+_LOAD = "litefs_django.deploy.local.application:load"
 _WHEN_EXISTS = 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"'
 
 
@@ -27,7 +29,37 @@ def asgi_application() -> str:
     return getattr(settings, "ASGI_APPLICATION", None) or ""
 
 
-def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], binary: Path) -> Iterator[Node]:
+def create_nodes(site: LocalSite, ports: Mapping[str, int], binary: Path) -> dict[str, Node]:
+    """Return the nodes by name, not started yet. `ports` has the port of each node's server."""
+    shared = {
+        "DJANGO_SETTINGS_MODULE": SETTINGS,
+        "LITEFS_LOCAL": _describe(site, binary),
+        "PATH": os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]),
+    }
+    paths = [*map(Path, sys.path), *(site.root / path for path in import_paths(site.directory, site.root))]
+    waiting = ["sh", "-c", _WHEN_EXISTS, str(site.workspace / IMPORTED)]
+    isolated = [*waiting, *ISOLATED_PYTHON, "-m", "litefs_django.deploy.local.isolated_program"]
+    workers = [f"--on-primary={shlex.join(isolated)} {line}" for line in site.deploy.workers]
+    nodes = {}
+    for name, of_node in node_variables(site.workspace, ports).items():
+        disk = site.disks[name]
+        isolation = Isolation(disk.directory, has_services=True, has_own_tmp=True)
+        nodes[name] = Node(
+            name,
+            ports[name],
+            # litefs_run mounts LiteFS, which ISOLATED_PYTHON forbids. The settings isolate it.
+            manage_py=[sys.executable, "manage.py"],
+            other_manage_py=[*ISOLATED_PYTHON, "manage.py"],
+            arguments=[*workers, "--", *waiting, *_server(ports[name])],
+            variables=_with_own_paths(disk, paths) | shared | of_node | isolation.variables(),
+            directory=disk.copy_of(site.directory),
+            ends_with_thread=True,
+        )
+    return nodes
+
+
+def _describe(site: LocalSite, binary: Path) -> str:
+    """Return the JSON from which cluster_settings.py builds a node's settings."""
     description = {
         "module": settings.SETTINGS_MODULE,
         "places": site.places,
@@ -42,36 +74,18 @@ def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], bin
         "place_of_uploads": site.place_of_uploads,
         "signs_uploads": site.signs_uploads,
     }
-    shared = {
-        "DJANGO_SETTINGS_MODULE": SETTINGS,
-        "LITEFS_LOCAL": json.dumps(description, default=str),
-        "PATH": os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]),
-    }
-    paths = [*map(Path, sys.path), *(site.root / each for each in import_paths(site.directory, site.root))]
-    waiting = ["sh", "-c", _WHEN_EXISTS, str(workspace / IMPORTED)]
-    isolated = [*waiting, *ISOLATED_PYTHON, "-m", "litefs_django.deploy.local.isolated_program"]
-    workers = [f"--on-primary={shlex.join(isolated)} {line}" for line in site.deploy.workers]
-    for name, of_node in node_variables(workspace, ports).items():
-        disk = Disk(workspace / name, site.places)
-        variables = _with_own_paths(disk, paths) | shared | of_node
-        variables |= Isolation(disk.directory, has_services=True, has_own_tmp=True).variables()
-        arguments = [*workers, "--", *waiting, *_server(ports[name])]
-        # litefs_run mounts LiteFS, which ISOLATED_PYTHON forbids. The settings isolate it.
-        node = Node(name, ports[name], [sys.executable, "manage.py"], arguments, variables)
-        node.other_commands = [*ISOLATED_PYTHON, "manage.py"]
-        node.directory = disk.copy_of(site.directory)
-        yield node
+    return json.dumps(description, default=str)
 
 
 def _with_own_paths(disk: Disk, paths: list[Path]) -> dict[str, str]:
-    """Return the variables that would lead to the real files. `paths` are for PYTHONPATH."""
+    """Return new values for the variables that would lead to the real files. `paths` are for PYTHONPATH."""
     variables = {
         name: disk.own(value)
         for name, value in os.environ.items()
         if os.pathsep not in value and not NO_PATH.search(name) and disk.own(value) != value
     }
-    real_paths = dict.fromkeys(each.resolve() for each in paths)
-    own = (disk.copy_of(each) if is_in_project(each, disk.places[0]) else each for each in real_paths)
+    real_paths = dict.fromkeys(path.resolve() for path in paths)
+    own = (disk.copy_of(path) if is_in_project(path, disk.places[0]) else path for path in real_paths)
     return variables | {"PYTHONPATH": os.pathsep.join(map(str, own)), "TMPDIR": str(disk.directory / "tmp")}
 
 
@@ -80,9 +94,6 @@ def _server(port: int) -> list[str]:
         worker = ["--worker-class=litefs_django.server.asgi.Worker"]
     else:
         worker = ["--worker-class=litefs_django.server.wsgi.Worker", "--threads=16"]
-    return [
-        *(*ISOLATED_PYTHON, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", "--workers=1", "--graceful-timeout=3"),
-        "--config=python:litefs_django.deploy.local.gunicorn_config",  # not the project's gunicorn.conf.py
-        *worker,
-        f"litefs_django.deploy.local.application:load({asgi_application() or settings.WSGI_APPLICATION or ''!r})",
-    ]
+    application = asgi_application() or settings.WSGI_APPLICATION or ""
+    options = [f"--bind=127.0.0.1:{port}", "--workers=1", "--graceful-timeout=3", f"--config={_CONFIG}", *worker]
+    return [*ISOLATED_PYTHON, "-m", "gunicorn", *options, f"{_LOAD}({application!r})"]

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -28,6 +29,7 @@ from litefs_django._litefs.system.waiting import wait_for
 
 START_TIMEOUT = 120.0  # seconds
 _STOP_TIMEOUT = 30.0
+_KEPT_LINES = 200
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
@@ -36,36 +38,35 @@ class NodeError(LiteFSError):
     """A node has failed to start, to run a command or to stop cleanly."""
 
 
+@dataclass(eq=False, repr=False)
 class Node:
-    """`manage` is the command line of manage.py, and `arguments` are those of litefs_run.
+    """One `litefs_run`, with its child processes and the last lines of their output."""
 
-    `output` has the last lines. With `show`, they are also printed, as `reword` returns them. All processes start
-    in `directory`. `other_commands` replaces `manage` for all commands but litefs_run.
-    """
+    name: str
+    port: int  # of its server
+    manage_py: Sequence[str]  # the command line up to the name of a management command
+    arguments: Sequence[str]  # of litefs_run
+    variables: Mapping[str, str]  # added to the environment of this process
+    _: KW_ONLY
+    directory: Path | None = None  # in which its processes start
+    other_manage_py: Sequence[str] = ()  # replaces `manage_py` for all commands but litefs_run
+    ends_with_thread: bool = False  # it also stops if the thread that has started it is killed
+    show: bool = False  # its output is printed
+    reword: Callable[[str], str] | None = None  # returns each line as it is printed
 
-    def __init__(
-        self, name: str, port: int, manage: Sequence[str], arguments: Sequence[str], variables: Mapping[str, str]
-    ) -> None:
-        self.name = name
-        self.port = port
-        self.url = f"http://127.0.0.1:{port}"
-        self.variables = dict(variables)
-        self.environment = {**os.environ, "PYTHONUNBUFFERED": "1", **variables}
-        self.show = False
-        self.reword: Callable[[str], str] | None = None
-        self.directory: Path | None = None
-        self.other_commands = manage
-        self.output: deque[str] = deque(maxlen=200)
+    def __post_init__(self) -> None:
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.environment = {**os.environ, "PYTHONUNBUFFERED": "1", **self.variables}
+        self.output: deque[str] = deque(maxlen=_KEPT_LINES)
         self.process: subprocess.Popen[str] | None = None
-        self._manage = manage
-        self._arguments = arguments
 
-    def start(self, *, ends_with_thread: bool = False) -> None:
-        """With `ends_with_thread`, the node also stops if this process is killed."""
-        prctl = ctypes.CDLL(None).prctl if ends_with_thread else None
+    def start(self) -> None:
+        before_exec = None
+        if self.ends_with_thread:
+            before_exec = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
         # In its own session, the node does not receive Ctrl-C. This process stops it.
         self.process = subprocess.Popen(
-            [*self._manage, "litefs_run", *self._arguments],
+            [*self.manage_py, "litefs_run", *self.arguments],
             cwd=self.directory,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -74,7 +75,7 @@ class Node:
             text=True,
             errors="replace",
             start_new_session=True,
-            preexec_fn=prctl and (lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)),
+            preexec_fn=before_exec,
         )
         self._reading = run_in_thread(partial(self._read_output, self.process))
 
@@ -122,17 +123,21 @@ class Node:
         if code not in (0, -signal.SIGTERM):  # SIGTERM kills litefs_run while it still reads the settings
             raise NodeError(f"{self.name} did not stop cleanly ({exit_reason(code)}).")
 
-    def running(self) -> Node:
-        """Return this node. Raise NodeError, with its output, if it has exited."""
+    def check_running(self) -> None:
+        """Raise NodeError, with the node's output, if it has exited."""
         if not self.is_running():
-            wait([self._reading], 1)
+            wait([self._reading], timeout=1)  # for its last lines
             self.take_exit_code()
             raise NodeError(f"{self.name} has exited during its start:\n{''.join(self.output).rstrip()}")
-        return self
 
     def wait_until_it_answers(self, path: str = "/") -> None:
         """Wait for the status 200. Raise NodeError after a timeout, or if the node exits."""
-        if not wait_for(lambda: answers(self.running().port, path), START_TIMEOUT, pause=0.1):
+
+        def is_answering() -> bool:
+            self.check_running()
+            return answers(self.port, path)
+
+        if not wait_for(is_answering, START_TIMEOUT, pause=0.1):
             raise NodeError(f"{self.name} did not answer within {START_TIMEOUT:.0f} s:\n{''.join(self.output)}")
 
     @property
@@ -141,8 +146,14 @@ class Node:
 
     def manage(self, *arguments: str, **environment: str) -> str:
         """Run a management command on this node, and return its output. Raise NodeError if it fails."""
-        ended = subprocess.run(
-            [*self.other_commands, *arguments],
+        ended = self.run(*arguments, **environment)
+        if ended.returncode:
+            raise NodeError(f"manage.py {arguments[0]} failed on {self.name}:\n{ended.stdout.rstrip()}")
+        return ended.stdout
+
+    def run(self, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [*(self.other_manage_py or self.manage_py), *arguments],
             cwd=self.directory,
             env={**self.environment, **environment},
             stdin=subprocess.DEVNULL,
@@ -150,13 +161,11 @@ class Node:
             stderr=subprocess.STDOUT,
             errors="replace",
         )
-        if ended.returncode:
-            raise NodeError(f"manage.py {arguments[0]} failed on {self.name}:\n{ended.stdout.rstrip()}")
-        return ended.stdout
 
 
 def _has_exited(process: subprocess.Popen[str]) -> bool:
-    """Avoid Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns."""
+    """Return True if the process has ended."""
+    # Not with Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns.
     try:
         return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
     except ChildProcessError:  # it has been waited for
@@ -172,10 +181,13 @@ def answers(port: int, path: str) -> bool:
     return False
 
 
-def is_primary(mount_path: Path) -> bool:
-    with suppress(MountError):
-        return LiteFSMount(mount_path).is_primary("default.sqlite3")
-    return False
+def find_primary(mount_paths: Mapping[str, Path]) -> str | None:
+    """Return the name of the node whose mount is that of the primary."""
+    for name, path in mount_paths.items():
+        with suppress(MountError):  # its LiteFS is not running
+            if LiteFSMount(path).is_primary("default.sqlite3"):
+                return name
+    return None
 
 
 def descendants(pid: int) -> list[int]:
@@ -219,16 +231,16 @@ def free_ports(count: int) -> list[int]:
     """Return ports that are not in use."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+        for probe in sockets:
+            probe.bind(("127.0.0.1", 0))
+        return [probe.getsockname()[1] for probe in sockets]
 
 
 def stop_all(nodes: Sequence[Node]) -> list[str]:
     """Stop the nodes at the same time. Return a sentence for each one that did not stop cleanly."""
     with ThreadPoolExecutor() as pool:
-        errors = [each.exception() for each in [pool.submit(node.stop) for node in nodes]]
-    return [str(error) for error in errors if error]
+        stops = [pool.submit(node.stop) for node in nodes]
+    return [str(stop.exception()) for stop in stops if stop.exception()]
 
 
 def unmount_all(directory: Path) -> list[Path]:
@@ -274,11 +286,20 @@ def ignore_signals() -> None:
 def delayed_signals() -> Iterator[None]:
     """Handle signals after the block. A process that Ctrl-C interrupts during its start would be left running."""
     received: list[int] = []
-    handlers = {number: signal.signal(number, lambda number, _: received.append(number)) for number in _SIGNALS}
+    try:
+        with handling_signals(lambda number, frame: received.append(number)):
+            yield
+    finally:
+        for number in received:
+            signal.raise_signal(number)
+
+
+@contextmanager
+def handling_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """Pass SIGINT, SIGTERM and SIGHUP to `handler` during the block."""
+    previous = {number: signal.signal(number, handler) for number in _SIGNALS}
     try:
         yield
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
-        for each in received:
-            signal.raise_signal(each)
+        for number in _SIGNALS:
+            signal.signal(number, previous[number])

@@ -24,7 +24,7 @@ _ONLY_READ = re.compile("STATIC|TEMPLATE|LOCALE|FIXTURE|CACHES|FILE_UPLOAD_TEMP_
 
 
 def describe(site: LocalSite, linked: Iterable[Path]) -> str:
-    """Return a paragraph. `linked` are the project's directories that were not copied."""
+    """Return the paragraph "Not a copy". `linked` are the project's directories that were not copied."""
     lines = ["\nNot a copy:"]
     if real := sorted(set(_services(site))):
         lines.append(f"- {', '.join(real)}: the nodes use the real service, and can change its data.")
@@ -38,6 +38,7 @@ def describe(site: LocalSite, linked: Iterable[Path]) -> str:
 
 
 def _services(site: LocalSite) -> Iterator[str]:
+    """Yield the settings that seem to name a server."""
     values = site.loaded.values
     for alias, database in settings.DATABASES.items():
         if database.get("NAME") and not _is_sqlite(alias):
@@ -67,6 +68,7 @@ def _is_sqlite(alias: str) -> bool:
 
 
 def _outside_storages() -> Iterator[str]:
+    """Yield the settings and fields whose storage is neither on the disk nor in the database, like a bucket."""
     for alias, entry in settings.STORAGES.items():
         if alias == "staticfiles" or is_on_disk(alias):
             continue

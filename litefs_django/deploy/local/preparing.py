@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-from dataclasses import asdict
 from pathlib import Path
 
 from django.apps import apps
@@ -13,6 +12,7 @@ from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
+from litefs_django._litefs.system.json_records import to_json
 from litefs_django.checks.caches_sessions_uploads import further_storages, is_on_disk, local_storages
 from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
@@ -31,8 +31,7 @@ def prepare(uploads: str | None) -> None:
     if settings.SETTINGS_MODULE != SETTINGS:
         raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
     offline = Path(os.environ["LITEFS_OFFLINE_PATH"])
-    found = [asdict(each) for each in findings.of_node(Path.cwd())]
-    (offline / FINDINGS).write_text(json.dumps(found))
+    (offline / FINDINGS).write_text(to_json(list(findings.of_node(Path.cwd()))))
     migrate()
     if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
         try:

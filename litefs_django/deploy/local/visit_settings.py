@@ -1,11 +1,10 @@
-"""The settings of a rehearsal, for a process on the owner's computer that reaches nothing outside of it."""
+"""The settings of the visit before a deploy: those of a rehearsal, with temporary databases on this computer."""
 
 from __future__ import annotations
 
 import os
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 from django.conf import global_settings
 
@@ -13,7 +12,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.rules import Isolated
 from litefs_django.deploy.local.disks import built_static
 
-_site: dict[str, Any] = {key: it for key, it in vars(import_module(layout.OFFLINE_SETTINGS)).items() if key.isupper()}
+_site = {name: value for name, value in vars(import_module(layout.OFFLINE_SETTINGS)).items() if name.isupper()}
 globals().update(_site)
 
 for _alias, _database in _site["DATABASES"].items():
@@ -23,10 +22,10 @@ for _alias, _database in _site["DATABASES"].items():
         raise Isolated(f'it needs the database server of DATABASES["{_alias}"]')
     _database["NAME"] = str(Path(os.environ["LITEFS_OFFLINE_PATH"], Path(_database["NAME"]).name))
 
-# A rehearsal replaces all caches. These are in the temporary databases.
+# A rehearsal replaces all caches. Keep those in a database, which is temporary here.
 _caches = getattr(import_module(layout.SETTINGS_MODULE), "CACHES", {})
 CACHES = _site.get("CACHES", global_settings.CACHES).copy()
-CACHES |= {alias: it for alias, it in _caches.items() if it["BACKEND"].endswith(".DatabaseCache")}
+CACHES |= {alias: cache for alias, cache in _caches.items() if cache["BACKEND"].endswith(".DatabaseCache")}
 
 # collectstatic may take minutes, so the visit asks the finders.
 STORAGES = {**_site.get("STORAGES", global_settings.STORAGES), "staticfiles": global_settings.STORAGES["staticfiles"]}

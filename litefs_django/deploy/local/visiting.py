@@ -64,13 +64,13 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
         "failures": list(visitor.failures.values()),
         "missing": missing,
         "refused": visitor.refused,
-        "unshared": [asdict(each) for each in _find_unshared()],
+        "unshared": [asdict(unshared) for unshared in _find_unshared()],
         "obstacles": visitor.obstacles,
     }
 
 
 def _find_unshared() -> list[Unshared]:
-    """collectstatic has not run, so each file in STATIC_ROOT is one that another node would lack."""
+    """Return what the site has written in STATIC_ROOT. collectstatic has not run, so that is each file there."""
     static = Path(settings.STATIC_ROOT or "/nonexistent").resolve()
     listed = below_static(settings.LITEFS_DEPLOY.get("SHARED_DIRECTORIES", ()))  # type: ignore[misc]
     skipped = [static / name for name in (*listed, *settings.BUILT_STATIC)]  # type: ignore[misc]
@@ -79,7 +79,8 @@ def _find_unshared() -> list[Unshared]:
 
 def _is_small(directory: Path) -> bool:
     paths = list(islice(directory.rglob("*"), _MAX_UPLOADS + 1))
-    return len(paths) <= _MAX_UPLOADS and sum(it.stat().st_size for it in paths if it.is_file()) < _MAX_UPLOADS_SIZE
+    sizes = (path.stat().st_size for path in paths if path.is_file())
+    return len(paths) <= _MAX_UPLOADS and sum(sizes) < _MAX_UPLOADS_SIZE
 
 
 def _admin_paths() -> Iterator[str]:
@@ -99,24 +100,39 @@ def _is_static_or_upload(path: str) -> bool:
     return static_name(path) is not None or is_upload(path)
 
 
+def _get_or_create_superuser() -> Any:
+    model: Any = get_user_model()
+    user = model._default_manager.filter(is_superuser=True).order_by("pk").first()
+    if user is None:
+        user = model(**{model.USERNAME_FIELD: "admin@example.com"})
+        for name in ("is_active", "is_staff", "is_superuser"):
+            with suppress(AttributeError):  # a property
+                setattr(user, name, True)
+        user.set_unusable_password()
+        user.save()
+    return user
+
+
 class _Visitor:
-    """`failures` has the first failure with each exception."""
+    """Requests pages with Django's test client, and collects the parts of the task's result."""
 
     def __init__(self, domain: str) -> None:
         from django.test import Client  # slow, and each other task imports this module, too
 
-        self.failures: dict[str, str] = {}
+        self.failures: dict[str, str] = {}  # the first one for each exception
         self.missing: dict[str, str] = {}
         self.refused: dict[str, str] = {}
         self.obstacles: list[str] = []
         self._domain = domain
         self._client = Client(headers={"host": domain, "x-forwarded-proto": "https"}, REMOTE_ADDR="192.0.2.1")
-        self._role = self._page = ""
-        self._not_found: dict[str, str] = {}
+        self._role = ""
+        self._page = ""  # the last one requested, to which the assets belong
+        self._not_found: dict[str, str] = {}  # the names of static files, by URL
         self._lock = threading.Lock()  # for the client
 
     @contextmanager
     def recording(self, failure: str) -> Iterator[None]:
+        """Catch the block's exception, and record it as an obstacle or a failure. `failure` begins the sentence."""
         isolation = Isolation.inherited()
         before = len(isolation.attempts())
         try:
@@ -132,32 +148,24 @@ class _Visitor:
     def visit(self, paths: list[str], role: str) -> None:
         self._role = role
         for path in paths:
-            flaws = Visit(self._get, [self._domain], _is_static_or_upload).check(path).flaws
-            # A missing image is no flaw.
+            visit = Visit(self._get, [self._domain], _is_static_or_upload)
+            visit.check(path)
             for url, name in self._not_found.items():
-                if any(url in flaw for flaw in flaws.values()):
+                if url in visit.flawed_urls.values():  # a missing image is no flaw
                     self.missing.setdefault(name, self._page)
 
     def log_in(self) -> bool:
-        """Return False if the site's users cannot be created without knowledge of the site."""
-        with suppress(Exception):
-            model: Any = get_user_model()
-            user = model._default_manager.filter(is_superuser=True).order_by("pk").first()
-            if user is None:
-                user = model(**{model.USERNAME_FIELD: "admin@example.com"})
-                for name in ("is_active", "is_staff", "is_superuser"):
-                    with suppress(AttributeError):  # a property
-                        setattr(user, name, True)
-                user.set_unusable_password()
-                user.save()
-            self._client.force_login(user)
-            return True
-        if "django.contrib.auth" in settings.INSTALLED_APPS:
-            self.obstacles.append("the admin was left out, because no superuser could be created and logged in.")
-        return False
+        """Log in as a superuser. Return False if none can be created without knowledge of the site."""
+        try:
+            self._client.force_login(_get_or_create_superuser())
+        except Exception:  # a user model may need further fields
+            if "django.contrib.auth" in settings.INSTALLED_APPS:
+                self.obstacles.append("the admin was left out, because no superuser could be created and logged in.")
+            return False
+        return True
 
     def check_cookies(self) -> None:
-        """Django's test client accepts a cookie for any domain, but browsers do not."""
+        """Record a failure for a login cookie of another domain. The test client accepts it, but browsers do not."""
         for name in (settings.SESSION_COOKIE_NAME, settings.CSRF_COOKIE_NAME):
             scope = self._client.cookies[name]["domain"] if name in self._client.cookies else ""
             if scope and not is_same_domain(self._domain, f".{scope.lstrip('.')}"):
@@ -167,7 +175,7 @@ class _Visitor:
                 )
 
     def _get(self, url: str, headers: Mapping[str, str]) -> Response:
-        """Thread-safe for static files and uploads."""
+        """Answer a request of `Visit`, which asks for static files and uploads from several threads."""
         parts = urlsplit(url)
         name = static_name(unquote(parts.path))
         if name is not None:
@@ -188,10 +196,10 @@ class _Visitor:
                 location=found.get("Location", "") if 300 <= found.status_code < 400 else "",
                 html=found.content.decode(errors="replace") if is_html else None,
             )
-        return Response(500)
+        return Response(500)  # `recording` has caught an exception
 
     def _get_upload(self, target: str) -> Response:
-        """Only a refusal counts, because this computer may lack the file."""
+        """Record an upload that the visitor may not read. Ignore other errors: this computer may lack the file."""
         with self._lock, suppress(Exception):
             found = self._client.get(target, secure=True, headers={"sec-fetch-dest": "image"})
             if found.status_code == 403 and "signature=" not in target:  # production's key may have signed it

@@ -15,14 +15,14 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from litefs_django._litefs.system.atomic_file import write_atomically
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.json_records import from_json, to_json
 from litefs_django._litefs.system.paths import exists, private_directory
 from litefs_django._litefs.system.waiting import wait_for
-from litefs_django.deploy.local.nodes import NodeError, is_primary, unmount_all
+from litefs_django.deploy.local.nodes import NodeError, find_primary, unmount_all
 
 NAMES = ("web1", "web2", "web3")
 _COMMAND_TIMEOUT = 5.0  # seconds for the commands of other terminals to end
@@ -30,11 +30,11 @@ _COMMAND_TIMEOUT = 5.0  # seconds for the commands of other terminals to end
 
 @dataclass(frozen=True)
 class Address:
-    """A node's port, and the directory and variables of its commands. `pid` is None while the node is down."""
+    """The entry of a node in `nodes.json`."""
 
     port: int
-    pid: int | None
-    directory: str
+    pid: int | None  # None while the node is down
+    directory: str  # for its commands
     variables: dict[str, str]
 
 
@@ -45,7 +45,7 @@ class Workspace:
 
     @contextmanager
     def owned(self) -> Iterator[None]:
-        """Begin with an empty directory, and remove it at the end. A launcher that was killed has left its own."""
+        """Lock and empty the directory, and remove it after the block. A killed launcher may have left files in it."""
         with private_directory(self.path) as descriptor:
             if not _try_lock(descriptor, fcntl.LOCK_EX):
                 raise NodeError("The project's local cluster is running already. Stop it with Ctrl-C in its terminal.")
@@ -68,35 +68,36 @@ class Workspace:
                 path.unlink()
 
     def publish(self, addresses: dict[str, Address]) -> None:
-        write_atomically(self.path / "nodes.json", json.dumps({name: asdict(it) for name, it in addresses.items()}))
+        write_atomically(self.path / "nodes.json", to_json(addresses))
 
     def withdraw(self) -> None:
-        """Wait until the commands of other terminals have ended."""
+        """Tell the commands of other terminals to end, and wait for that."""
         (self.path / "nodes.json").unlink(missing_ok=True)
         with (self.path / "commands").open("a") as lock:
             wait_for(lambda: _try_lock(lock.fileno(), fcntl.LOCK_EX), _COMMAND_TIMEOUT, pause=0.05)
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
+        """Let `withdraw` wait for this block."""
         with (self.path / "commands").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             yield
 
     def addresses(self) -> dict[str, Address]:
-        """Return nothing unless the cluster runs."""
+        """Return the address of each node by its name; none unless the cluster runs."""
         with suppress(FileNotFoundError):
             text = (self.path / "nodes.json").read_text()
             with private_directory(self.path) as descriptor:
-                if not _try_lock(descriptor, fcntl.LOCK_SH):
+                if not _try_lock(descriptor, fcntl.LOCK_SH):  # a killed launcher leaves the file, but no lock
                     return {name: from_json(Address, fields) for name, fields in json.loads(text).items()}
         return {}
 
     def primary(self) -> str | None:
-        running = {name: Path(it.variables["LITEFS_MOUNT_PATH"]) for name, it in self.addresses().items() if it.pid}
-        return next((name for name, mount_path in running.items() if is_primary(mount_path)), None)
+        running = {name: node for name, node in self.addresses().items() if node.pid}
+        return find_primary({name: Path(node.variables["LITEFS_MOUNT_PATH"]) for name, node in running.items()})
 
     def read(self) -> dict[str, Address]:
-        """Raise NodeError unless the cluster runs."""
+        """Return `addresses`. Raise NodeError unless the cluster runs."""
         if addresses := self.addresses():
             return addresses
         raise NodeError(
@@ -105,7 +106,7 @@ class Workspace:
         )
 
     def request(self, name: str, action: str) -> None:
-        """Let the launcher kill or start a node."""
+        """Ask the launcher to "kill" or "start" a node, and wait until it has. Raise NodeError if the launcher ends."""
         self.read()
         path = self.path / f"{name}.{action}"
         path.touch()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import posixpath
 import re
 import shlex
 from collections.abc import Iterator
@@ -28,11 +29,18 @@ from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.schedule import in_zone, lacks_zone
 from litefs_django.deploy.review.findings import Finding, listing
 
+_DERIVED = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json")  # not the owner's assets
 
-def stores_uploads(module: str = "litefs_django.files.storage") -> bool:
-    """Return True if the default storage is in the database, or is that of another `module`."""
+
+def stores_uploads() -> bool:
+    """Return True if the default storage is in the database."""
+    return _default_storage_extends("litefs_django.files.storage")
+
+
+def _default_storage_extends(module: str) -> bool:
     with suppress(AttributeError, ImportError, KeyError):  # BACKEND may be a function
-        return any(it.__module__ == module for it in import_string(settings.STORAGES["default"]["BACKEND"]).__mro__)
+        backend = import_string(settings.STORAGES["default"]["BACKEND"])
+        return any(base.__module__ == module for base in backend.__mro__)
     return False
 
 
@@ -45,12 +53,15 @@ def field_directories() -> Iterator[Path]:
 
 def _fixed_directory(field: FileField) -> str:
     """Return the directory in which all names of a field begin, or ""."""
-    return "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0].strip("/")
+    if callable(field.upload_to):
+        return ""
+    before_date, _, _ = f"{field.upload_to}/".partition("%")
+    return posixpath.dirname(before_date).strip("/")
 
 
 def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    """`file` is the name of the deployment's settings file."""
-    if not hasattr(settings, "SITE_URLCONF"):
+    """Check who can read the uploads. The hints name `file`, the deployment's settings file."""
+    if not hasattr(settings, "SITE_URLCONF"):  # the site does not use our views for uploads
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
         message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
@@ -78,11 +89,11 @@ def _check_login() -> Iterator[Finding]:
 def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     public = ("",) if deploy.public_uploads is True else tuple(deploy.public_uploads or ())
     if apps.is_installed("wagtail.documents"):
-        yield from _check_documents("documents/".startswith(public), file)
+        yield from _check_documents(file, are_public="documents/".startswith(public))
     elif deploy.public_uploads is True and not hasattr(settings, SHARES_MEDIA_ROOT):  # an old file's default
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
-    is_signed = stores_uploads("litefs_django.files.signed_storage")
+    is_signed = _default_storage_extends("litefs_django.files.signed_storage")
     if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or file_fields()):
         message = 'Under MEDIA_URL, only superusers can read uploads and thumbnails that are not in "PUBLIC_UPLOADS".'
         if stores_uploads():
@@ -92,14 +103,13 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
             yield Finding("W110", message, f'List the public directories there, in {file}, like ["avatars/"].')
 
 
-def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
+def _check_documents(file: str, *, are_public: bool) -> Iterator[Finding]:
     line = 'WAGTAILDOCS_SERVE_METHOD = "serve_view"'
+    uses_view = getattr(settings, "WAGTAILDOCS_SERVE_METHOD", None) == "serve_view"
     if are_public:
         message = "Everyone can read Wagtail's documents under MEDIA_URL, also the private ones."
         yield Finding("W111", message, f"Add to {file}:", ['LITEFS_DEPLOY["PUBLIC_UPLOADS"] = []', line])
-    elif (stores_uploads() or uploads_directory()) and getattr(
-        settings, "WAGTAILDOCS_SERVE_METHOD", None
-    ) != "serve_view":
+    elif not uses_view and (stores_uploads() or uploads_directory()):
         message = "Wagtail may send visitors to MEDIA_URL for documents, where its permissions do not apply."
         yield Finding("E121", message, f"Add to {file}:", [line])
 
@@ -131,9 +141,9 @@ def _unsigned_prefixes() -> Iterator[str]:
 
 def _check_mixed_storages(file: str) -> Iterator[Finding]:
     """Find storages that use the database, whose files a deploy would move into the shared MEDIA_ROOT."""
-    if not stores_uploads(node_settings.SHARED_STORAGE.rpartition(".")[0]):
+    if not _default_storage_extends(node_settings.SHARED_STORAGE.rpartition(".")[0]):
         return
-    used = {f'STORAGES["{alias}"]': each.get("BACKEND", "") for alias, each in settings.STORAGES.items()}
+    used = {f'STORAGES["{alias}"]': entry.get("BACKEND", "") for alias, entry in settings.STORAGES.items()}
     used |= {str(field): field.storage.__class__.__module__ for field in file_fields()}
     modules = ("litefs_django.files.storage", "litefs_django.files.deployed_storage")
     if places := [place for place, name in used.items() if str(name).startswith(modules)]:
@@ -174,6 +184,7 @@ def _shows_debug_toolbar(domain: str) -> bool:
 
 
 def check_schedule(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Find commands in SCHEDULE that cannot run, and times whose zone is unclear."""
     for line in deploy.schedule:
         if problem := _command_problem(*shlex.split(line)):
             message = f'LITEFS_DEPLOY["SCHEDULE"]: {line!r} cannot run: {problem}'
@@ -187,6 +198,7 @@ def check_schedule(deploy: DeploySettings, file: str) -> Iterator[Finding]:
 
 
 def _command_problem(name: str, *arguments: str) -> str:
+    """Return why the management command would reject its command line, or ""."""
     if name not in get_commands():
         return f"there is no command {name!r}."
     try:
@@ -206,5 +218,4 @@ def uncollected_files(root: Path, static_root: str) -> list[str]:
     if not static_root or root not in collected.parents or not apps.is_installed("django.contrib.staticfiles"):
         return []
     names = (path.relative_to(collected).as_posix() for path in collected.rglob("[!.]*.*") if path.is_file())
-    is_derived = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json").search
-    return [name for name in names if not is_derived(name) and not finders.find(name)]
+    return [name for name in names if not _DERIVED.search(name) and not finders.find(name)]

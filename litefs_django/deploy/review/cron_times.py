@@ -24,7 +24,7 @@ def as_calendar_events(text: str) -> list[str]:
         time = f"{_field(hour, range(24))}:{_field(minute, range(60))}"
         days = _field(day, range(1, 32))
         months = _field(month, range(1, 13), _MONTHS)
-        numbers = {number % 7 for number in _numbers(weekday, range(8), _WEEKDAYS)}
+        numbers = {number % 7 for number in _numbers(weekday, range(8), _WEEKDAYS)}  # Sunday is 0 or 7
     except ValueError:
         return []
     weekdays = "" if len(numbers) == 7 else ",".join(_WEEKDAYS[number].title() for number in sorted(numbers))
@@ -36,6 +36,7 @@ def as_calendar_events(text: str) -> list[str]:
 
 
 def _field(text: str, allowed: range, names: Sequence[str] = ()) -> str:
+    """Translate one field into systemd's format: "*", a repetition like "00/5", or a list like "01,15"."""
     numbers = _numbers(text, allowed, names)
     if numbers == list(allowed):
         return "*"
@@ -56,7 +57,7 @@ def _numbers(text: str, allowed: range, names: Sequence[str]) -> list[int]:
         first, _, last = span.partition("-")
         start = int(first)
         end = int(last or (allowed[-1] if step else first))
-        if names is _WEEKDAYS and start > end == 0:  # like "fri-sun"
+        if names is _WEEKDAYS and end == 0 and start > 0:  # like "fri-sun"
             end = 7
         if start not in allowed or end not in allowed or start > end or int(step or 1) < 1:
             raise ValueError(part)

@@ -9,13 +9,15 @@ from pathlib import Path
 
 from litefs_django.deploy import node_settings
 
-_REPLACED = {"DEBUG", "SECRET_KEY", "ALLOWED_HOSTS", "STATIC_ROOT", *node_settings.HTTPS}
+_REPLACED = {"DEBUG", "SECRET_KEY", "ALLOWED_HOSTS", "STATIC_ROOT", *node_settings.HTTPS}  # on the machines
 _NAMES_A_MODE = re.compile(r"\b\w*(ENV|MODE|PROD|DEV)")
 _VARIABLE = re.compile(r"[A-Z][A-Z0-9_]+")
+# A *switch* is a name or an expression that chooses DEBUG. These names also appear in unrelated settings.
 _NO_SWITCH = re.compile(r"DEBUG|os|sys|socket|env|environ|getenv|config|bool|int|str|\w+_(DIR|ROOT|PATH)")
 
 
 def reading_debug(modules: Mapping[Path, ast.Module]) -> Iterator[tuple[Path, int]]:
+    """Yield the file and the number of each line that reads DEBUG."""
     for path, module in modules.items():
         for node in ast.walk(module):
             if isinstance(node, ast.Name) and node.id == "DEBUG" and isinstance(node.ctx, ast.Load):
@@ -53,20 +55,20 @@ def _choices_of_debug(module: ast.Module) -> Iterator[tuple[ast.stmt, ast.expr]]
 def _switches(node: ast.AST) -> set[str]:
     """Return the names and the environment variables that this code reads, and its calls and comparisons."""
     found = set()
-    for each in ast.walk(node):
-        if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Load):
-            found.add(each.id)
-        elif isinstance(each, ast.Constant) and isinstance(each.value, str) and _VARIABLE.fullmatch(each.value):
-            found.add(each.value)
-        elif isinstance(each, ast.Call | ast.Compare):
-            found.add(ast.unparse(each))
+    for part in ast.walk(node):
+        if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Load):
+            found.add(part.id)
+        elif isinstance(part, ast.Constant) and isinstance(part.value, str) and _VARIABLE.fullmatch(part.value):
+            found.add(part.value)
+        elif isinstance(part, ast.Call | ast.Compare):
+            found.add(ast.unparse(part))
     return {name for name in found if not _NO_SWITCH.fullmatch(name)}
 
 
 def _is_replaced(statement: ast.stmt, switches: Collection[str] = ()) -> bool:
     """Return True if the statement sets only `switches`, and settings that the machines replace anyway."""
     if isinstance(statement, ast.If):
-        return all(_is_replaced(each, switches) for each in (*statement.body, *statement.orelse))
+        return all(_is_replaced(inner, switches) for inner in (*statement.body, *statement.orelse))
     if isinstance(statement, ast.Assign):
         return set(map(ast.unparse, statement.targets)) <= _REPLACED.union(switches)
     return isinstance(statement, ast.Pass)

@@ -7,37 +7,22 @@ import math
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from django.conf import settings
 from django.core.cache.backends.db import BaseDatabaseCache
-from django.core.checks import CheckMessage, run_checks
-from django.utils.module_loading import import_string
+from django.core.checks import run_checks
 
 from litefs_django import conf
 from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install.extras import pip_command
-from litefs_django.checks.caches_sessions_uploads import (
-    cache_warnings,
-    further_storages,
-    is_shared,
-    local_storages,
-    session_warnings,
-)
-from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
-from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import (
-    dbbackup_warnings,
-    own_connection_warnings,
-    package_warnings,
-)
-from litefs_django.checks.threads import load_applications, thread_warnings
+from litefs_django.checks.caches_sessions_uploads import find_caches, further_storages, is_shared, local_storages
+from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import SiteSettings, check_texts
@@ -61,12 +46,14 @@ def describe(
     """
     litefs = _online_settings()
     copy = Path(root)
-    errors, warnings = _system_checks(len(litefs.cluster.data_nodes) == 1, has_several_processes)
-    own: Any = settings
-    deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
+    has_one_node = len(litefs.cluster.data_nodes) == 1
+    errors, warnings = _system_checks(has_one_node=has_one_node, has_several_processes=has_several_processes)
+    options = {**settings.LITEFS_DEPLOY, "ENV_FILE": env_file}  # type: ignore[misc]
+    deploy = parse_deploy_settings(json.loads(json.dumps(options, default=str)))  # as the command has read them
     storages = {place: Path(storage.location) for place, storage in (local_storages() | further_storages()).items()}
     inside = {place: os.path.relpath(path, copy) for place, path in storages.items() if _is_in_release(path, copy)}
-    foreign = {it: str(path).replace(str(Path.home()), "~", 1) for it, path in storages.items() if it not in inside}
+    home = str(Path.home())
+    foreign = {place: str(path).replace(home, "~", 1) for place, path in storages.items() if place not in inside}
     findings = [
         *_check_databases(copy, deploy.directories, file),
         *app_checks.check_uploads(deploy, file),
@@ -91,35 +78,27 @@ def describe(
 
 
 def _online_settings() -> LiteFSSettings:
-    own: Any = settings
-    first = next(iter(own.ONLINE_LITEFS.get("NODES") or [""]))
-    litefs = parse_settings({**own.ONLINE_LITEFS, "NODE": first}, {it: own.ONLINE_NAMES[it] for it in conf.databases()})
+    """Return LITEFS as the first machine will read it. In this process, LiteFS is disabled."""
+    online = settings.ONLINE_LITEFS  # type: ignore[misc]
+    names = {alias: settings.ONLINE_NAMES[alias] for alias in conf.databases()}  # type: ignore[misc]
+    first_node = next(iter(online.get("NODES") or ()), "")
+    litefs = parse_settings({**online, "NODE": first_node}, names)
     if not litefs.enabled or not litefs.has_lease_process or not litefs.databases:
         raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
     return litefs
 
 
-def _system_checks(has_one_node: bool, has_several_processes: bool) -> tuple[list[str], list[str]]:
-    """Return the errors and the warnings."""
+def _system_checks(*, has_one_node: bool, has_several_processes: bool) -> tuple[list[str], list[str]]:
+    """Run Django's system checks, and return the texts of the errors and of the warnings."""
     # Since Django 6.1, the checks of models may connect to each database, which the isolation refuses for a server.
-    engines = [str(each.get("ENGINE")) for each in settings.DATABASES.values()]
-    has_server = not all(re.search("sqlite|spatialite|litefs", each) for each in engines)
-    run = partial(run_checks, databases=[] if has_server else None)
-    errors = [message for message in run() if message.is_serious()]
-    warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id not in _NOT_SHOWN]
+    engines = [str(database.get("ENGINE")) for database in settings.DATABASES.values()]
+    has_server = not all(re.search("sqlite|spatialite|litefs", engine) for engine in engines)
+    databases: list[str] | None = [] if has_server else None
+    errors = [message for message in run_checks(databases=databases) if message.is_serious()]
+    messages = run_checks(databases=databases, include_deployment_checks=True)
+    warnings = [message for message in messages if message not in errors and message.id not in _NOT_SHOWN]
     warnings += cluster_warnings(has_one_node=has_one_node, has_several_processes=has_several_processes)
     return check_texts(errors), check_texts(warnings)
-
-
-def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
-    """Return the warnings of this app's system checks about the site, which Django skips while LiteFS is disabled."""
-    load_applications()
-    warnings = [*dbbackup_warnings(), *thread_warnings(), *own_connection_warnings()]
-    warnings += () if has_one_node else (*engine_warnings(), *package_warnings())
-    if has_several_processes:
-        for check in (session_warnings, cache_warnings, channels_warnings):
-            warnings += check(has_one_node=has_one_node)
-    return warnings
 
 
 def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str]) -> SiteSettings:
@@ -138,7 +117,7 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
         is_asgi=bool(asgi),
         static_prefix=static_url if is_plain_path else "",
         readers=[node.name for node in litefs.cluster.data_nodes if not node.priority],
-        has_database_cache=any(map(_is_database_cache, settings.CACHES.values())),
+        has_database_cache=bool(find_caches(BaseDatabaseCache)),
         time_zone=(settings.TIME_ZONE or "") if hasattr(settings, layout.SETTINGS_VERSION) else "",
         shared={name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
         stores_uploads=app_checks.stores_uploads(),
@@ -147,26 +126,20 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
     )
 
 
-def _is_database_cache(cache: dict[str, Any]) -> bool:
-    with suppress(ImportError, KeyError, TypeError):
-        return issubclass(import_string(cache["BACKEND"]), BaseDatabaseCache)
-    return False
-
-
 def _not_uploads(directories: Iterable[Path | str]) -> list[str]:
     """Return the prefixes in MEDIA_ROOT of these directories, and of the fields with another storage on the disk."""
     media = Path(os.path.abspath(settings.MEDIA_ROOT))
-    paths = (Path(os.path.abspath(each)) for each in (*directories, *app_checks.field_directories()))
+    paths = (Path(os.path.abspath(path)) for path in (*directories, *app_checks.field_directories()))
     return sorted({f"{path.relative_to(media)}/" for path in paths if media in path.parents})
 
 
 def _is_in_release(path: Path, copy: Path) -> bool:
-    """Return True also for a path beside the deployed directory, but not for one in the site's home."""
+    """Return True for a path in or beside the deployed directory, unless it is in the site's home."""
     return path.is_relative_to(copy.parent) and not path.is_relative_to(Path.home())
 
 
 def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Finding]:
-    """Find databases that were added after the first deploy."""
+    """Report SQLite files that would not outlive the release, such as one added after the first deploy (E101)."""
     for alias, database in other_sqlite_files().items():
         path = Path(os.path.abspath(database["NAME"]))
         if _is_in_release(path, copy) and not _is_local(path, kept):
@@ -180,10 +153,11 @@ def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Fin
 
 def _is_local(path: Path, kept: Iterable[str]) -> bool:
     """Return True if each machine keeps this file for itself. SQLite cannot write in a shared directory."""
-    return not is_shared(path) and any(path.is_relative_to(os.path.abspath(each)) for each in kept)
+    return not is_shared(path) and any(path.is_relative_to(os.path.abspath(name)) for name in kept)
 
 
 def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Warn if visitors would still be sent to a dead machine (W115)."""
     if len(deploy.data_nodes) > 1 and not (deploy.dns or deploy.balancer):
         yield Finding(
             "W115",

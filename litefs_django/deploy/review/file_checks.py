@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain, filterfalse
+from itertools import chain
 from pathlib import Path
 
 from django.apps import apps
@@ -29,8 +29,8 @@ _MAX_SINGLE_FILES = 3  # for more files, a hint names their directory
 def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     """Return the line that adds paths to a list in LITEFS_DEPLOY."""
     if key == "INCLUDE" and project.deploy.include is None:  # the line replaces the default
-        places = (*project.static_directories, *project.locale_directories)
-        paths = [*paths, *(it for it in places if any(it in path.parents for path in project.files.shipped_ignored))]
+        with_ignored = {directory for path in project.files.shipped_ignored for directory in path.parents}
+        paths = [*paths, *with_ignored.intersection([*project.static_directories, *project.locale_directories])]
     names = {project.name(path) for path in paths}
     if key in project.loaded.values["LITEFS_DEPLOY"]:
         return f'LITEFS_DEPLOY["{key}"] += {json.dumps(sorted(names), ensure_ascii=False)}'
@@ -49,22 +49,23 @@ def _adding_lines(project: Project, key: str, paths: Iterable[Path]) -> list[str
 
 
 def check_left_out(project: Project) -> Iterator[Finding]:
+    """Compare the release's files with INCLUDE, with git, and with what Django would load."""
     include = project.deploy.include or ()
-    if lacking := list(filterfalse(project.matches, include)):
+    if lacking := [entry for entry in include if not project.matches(entry)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: this computer has no {listing(lacking)}.'
         yield Finding("E102", message, f"Build or copy these files, or remove the entries from {project.file}.")
-    if outside := [each for each in include if not project.path(each).is_relative_to(project.root)]:
+    if outside := [entry for entry in include if not project.path(entry).is_relative_to(project.root)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: the release lacks {listing(outside)}, which is not in {project.root}.'
         yield Finding("E102", message, f"Link to it from there, and name the link in {project.file}.")
     # Each file that is left out although Django would load it, with an entry for INCLUDE.
-    if needed := dict(chain(_needed_assets(project), _needed_code(project), _needed_by_settings(project))):
+    needed = dict(chain(_needed_assets(project), _needed_code(project), _needed_by_settings(project)))
+    if needed:
         message = f"The site seems to need files that the release leaves out: {listing(map(project.name, needed))}."
         hint = f"Remove them from .gitignore, or add to {project.file}:"
         yield Finding("E111", message, hint, [adding(project, "INCLUDE", needed.values())])
     yield from _check_tracked(project, project.files.tracked.difference(needed))
-    if project.deploy.include is not None:
-        return
-    if ignored := project.files.shipped_ignored:
+    ignored = project.files.shipped_ignored
+    if ignored and project.deploy.include is None:
         message = f"The release contains files that git ignores: {listing(map(project.name, ignored))}."
         line = adding(project, "INCLUDE", ())
         yield Finding("W102", message, f"Name those that the site needs in {project.file}:", [line])
@@ -85,7 +86,9 @@ def _needed_assets(project: Project) -> Iterator[tuple[Path, Path]]:
         found = list(project.files.left_out(directory))
         for path in found:
             # A build's directory also has hidden files, such as Vite's manifest, and other names after the next build.
-            ignored = [it for it in path.parents if it.is_relative_to(directory) and project.files.is_ignored(it)]
+            ignored = [
+                above for above in path.parents if above.is_relative_to(directory) and project.files.is_ignored(above)
+            ]
             if ignored:
                 yield path, ignored[-1]
             elif len(found) <= _MAX_SINGLE_FILES:
@@ -106,11 +109,11 @@ def _needed_by_settings(project: Project) -> Iterator[tuple[Path, Path]]:
     for name, place, path in project.named_paths():
         is_data = place in project.written_paths or name in ("LOGGING", "DATABASES") or path.suffix in (".log", ".env")
         if os.path.isfile(path) and not is_data and str(path) not in project.loaded.files:
-            yield from ((each, each) for each in project.files.left_out(path))
+            yield from ((file, file) for file in project.files.left_out(path))
 
 
 def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Finding]:
-    """`storages` has the directory of each storage on the disk that the site uses."""
+    """Find what the site writes into the release, and so loses with it. `storages` has each storage's directory."""
     for place, path in storages.items():
         if not project.keeps(path):
             yield _as_lost_storage(project, place, path)
@@ -137,7 +140,7 @@ def _as_lost_queue(project: Project, place: str) -> Finding:
 
 
 def _as_lost_database(project: Project, place: str, path: Path, written: Path) -> Finding:
-    """`written` is the file itself, or its directory if that has nothing of the release."""
+    """Return the finding for an SQLite file. `written` is its directory if the release has nothing else there."""
     message = f"{place}: each release would begin with an empty {project.name(path)}."
     if project.is_cluster:
         hint = (
@@ -148,7 +151,7 @@ def _as_lost_database(project: Project, place: str, path: Path, written: Path) -
     lines = []
     if written == path:
         written = project.path("data")
-        is_url = any(it == place and text.startswith("sqlite:///") for _, it, text in project.loaded.texts())
+        is_url = any(found == place and text.startswith("sqlite:///") for _, found, text in project.loaded.texts())
         value = f"sqlite:///data/{path.name}" if is_url else f"data/{path.name}"
         lines.append(f"{place} = {json.dumps(value)}")
     lines.append(adding(project, "DIRECTORIES", [written]))
@@ -162,11 +165,11 @@ def _as_lost_files(project: Project, paths: Mapping[str, Path], key: str, purpos
 
 
 def check_kept(project: Project) -> Iterator[Finding]:
+    """Warn that the files in DIRECTORIES are neither shared nor backed up."""
     if kept := project.deploy.directories:
         limit = _ONE_MACHINE_EACH if project.is_cluster else _NO_BACKUP
-        seeds = [it for it in project.files.shipped.values() if it.name[0] != "." and project.keeps(it)]
-        seeds = [path for path in seeds if not project.shares(path)]
-        if seeds:
+        visible = [path for path in project.files.shipped.values() if not path.name.startswith(".")]
+        if seeds := [path for path in visible if project.keeps(path) and not project.shares(path)]:
             limit += f" A deploy does not update {listing(map(project.name, seeds))}."
         hint = 'List a directory whose files must not be lost in "SHARED_DIRECTORIES" instead, unless SQLite uses it.'
         hint += " Only the site's own views can serve these files, and not under STATIC_URL."
@@ -176,7 +179,7 @@ def check_kept(project: Project) -> Iterator[Finding]:
 
 
 def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
-    """The fix keeps the storage, and so each of its URLs."""
+    """Return the finding for a storage in the release. Its fix keeps the storage, and so each of its URLs."""
     message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
     can_share = project.root in path.parents and not project.directory.is_relative_to(path)
     lines = _adding_lines(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])
@@ -189,7 +192,7 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
 
 
 def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Iterator[Finding]:
-    """`storages` has the directories outside of the release."""
+    """Report each of the `storages`, whose directories are outside of the release."""
     for place, name in storages.items():
         message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
         hint = "Mount a disk there that all machines share and that the user litefs-site can write to. Or "
@@ -204,10 +207,13 @@ def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Ite
 
 
 def check_assets(project: Project, uncollected: Collection[str], missing: Mapping[str, str]) -> Iterator[Finding]:
-    """`uncollected` are in the site's own STATIC_ROOT. `missing` has each asset that a visit lacks, with its page."""
+    """Find static files that the machines would lack.
+
+    `uncollected` are in the site's own STATIC_ROOT. `missing` has each asset that a visit lacks, with its page.
+    """
     static_root = project.path(project.loaded.base.get("STATIC_ROOT") or "static")
     sources = project.static_directories  # E111 has the files there that only the release lacks
-    names = {name for name in {*uncollected, *missing} if not any(os.path.isfile(it / name) for it in sources)}
+    names = {name for name in {*uncollected, *missing} if not any(os.path.isfile(source / name) for source in sources)}
     if collected := {name for name in names if os.path.isfile(static_root / name)}:
         yield _as_uncollected(project, static_root, collected, is_needed=not collected.isdisjoint(missing))
     if unbuilt := [f"{name} (for {missing[name]})" for name in names.intersection(missing) - collected]:
@@ -217,11 +223,11 @@ def check_assets(project: Project, uncollected: Collection[str], missing: Mappin
 
 
 def _as_uncollected(project: Project, static_root: Path, names: Iterable[str], *, is_needed: bool) -> Finding:
-    """`is_needed` is True if a visited page asks for one of these files."""
+    """Return the finding for files that are only in `static_root`. With `is_needed`, a page asks for one of them."""
     name = project.name(static_root)
     message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(names)}."
     # As an entry of STATICFILES_DIRS, the directory would replace the apps' files with its old copies.
-    if copy := _find_collected_copy(project, static_root):
+    if copy := _find_collected_copy(static_root):
         hint = (
             f"{name!r} also has old output of collectstatic, such as {copy}. Move the files that the site needs into "
             "an app's static/ or a directory in STATICFILES_DIRS, and delete the rest."
@@ -234,7 +240,7 @@ def _as_uncollected(project: Project, static_root: Path, names: Iterable[str], *
     return Finding("E113", message, f"To collect them from there, add to {project.file}:", lines)
 
 
-def _find_collected_copy(project: Project, static_root: Path) -> str:
+def _find_collected_copy(static_root: Path) -> str:
     """Return the name of a file in `static_root` that an app has, too; "" if there is none."""
     sources = {Path(app.path, "static") for app in apps.get_app_configs()} - {static_root}
     for path in sorted(static_root.rglob("[!.]*")):

@@ -14,19 +14,20 @@ _EFFECT = "E126"
 
 @dataclass(frozen=True)
 class Finding:
-    """`lines` are what the `hint` tells the owner to write."""
+    """A problem of a site, with its fix. It is printed and silenced like a message of Django's system checks."""
 
-    code: str
+    code: str  # like "E101"
     message: str
     hint: str
-    lines: Sequence[str] = ()
+    lines: Sequence[str] = ()  # the code that the hint tells the owner to write
 
     @property
     def id(self) -> str:
         return f"litefs_django.{self.code}"
 
     def stops(self, *, is_first_deploy: bool) -> bool:
-        """An error that loses no data must not keep the owner of a running site from deploying an urgent fix."""
+        """Return True if this finding stops the deploy."""
+        # An error that loses no data must not keep the owner of a running site from deploying an urgent fix.
         return self.code in _STOP_EACH_DEPLOY or (is_first_deploy and self.code.startswith("E"))
 
     def __str__(self) -> str:
@@ -35,9 +36,9 @@ class Finding:
 
 def causes_first(findings: Iterable[Finding], *, is_first_deploy: bool) -> list[Finding]:
     """Sort causes first. Omit E126 only if a cause stops the deploy, because a page can fail for other reasons."""
-    ordered = sorted(findings, key=lambda each: (each.code not in _CAUSES, each.code == _EFFECT))
-    if any(each.code in _CAUSES and each.stops(is_first_deploy=is_first_deploy) for each in ordered):
-        return [each for each in ordered if each.code != _EFFECT]
+    ordered = sorted(findings, key=lambda finding: (finding.code not in _CAUSES, finding.code == _EFFECT))
+    if any(finding.code in _CAUSES and finding.stops(is_first_deploy=is_first_deploy) for finding in ordered):
+        return [finding for finding in ordered if finding.code != _EFFECT]
     return ordered
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
@@ -14,13 +15,20 @@ from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.cron_times import as_calendar_events
 from litefs_django.deploy.review.findings import Finding, listing
 
+WORKERS = {  # the command that each app needs; Celery is no app
+    "huey.contrib.djhuey": "python manage.py run_huey",
+    "django_tasks_db": "python manage.py litefs_worker",
+    "django_q": "python manage.py qcluster",
+    "django_rq": "python manage.py rqworker",
+    "django_dramatiq": "python manage.py rundramatiq",
+}
 _FUNCTION = re.compile(r"(?P<module>[a-zA-Z_][\w.]*)[.:](?P<name>[a-zA-Z_]\w*)")
 
 
-def check_workers(project: Project, loaded: LoadedSettings, of_apps: Iterable[str]) -> Iterator[Finding]:
-    """`of_apps` are the workers that the installed apps need. Celery is no app."""
+def check_workers(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
+    """Warn about a task queue without a worker (W107), and about periodic jobs that nothing runs (W131)."""
     running = " ".join(project.deploy.workers)
-    workers = list(of_apps)
+    workers = [command for app, command in WORKERS.items() if loaded.has_app(app)]
     periodic = {name for name, record in _records(loaded) if isinstance(record, dict) and _is_beat_entry(record)}
     if find_spec("celery") is None:  # a project's template may have settings for it
         periodic.clear()
@@ -35,10 +43,11 @@ def check_workers(project: Project, loaded: LoadedSettings, of_apps: Iterable[st
             commands.append(f"{_celery(project)} worker")
         message = f"{listing(periodic)}: nothing on the machines runs these jobs."
         yield Finding("W131", message, f"Add to {project.file}:", [_adding_workers(commands)])
+    yield from check_schedule(project, loaded)
 
 
 def _is_beat_entry(record: Mapping[str, Any]) -> bool:
-    """Only Celery can interpret the time of its entries, which is an object or a number."""
+    """Return True for a periodic task whose time only Celery can interpret: an object or a number."""
     return "task" in record and "schedule" in record and not as_calendar_events(str(record["schedule"]))
 
 
@@ -57,7 +66,7 @@ def _celery(project: Project) -> str:
 
 
 def _scheduler_option(loaded: LoadedSettings) -> str:
-    """Celery's default writes a file into the release. After a failover, an old file would repeat jobs."""
+    """Return the option that keeps Celery from storing its times in a file, which repeats jobs after a failover."""
     if any(name.endswith("BEAT_SCHEDULER") for name in loaded.values):
         return ""
     if loaded.has_app("django_celery_beat"):
@@ -66,18 +75,21 @@ def _scheduler_option(loaded: LoadedSettings) -> str:
 
 
 def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
+    """Warn about jobs with a crontab's time in the settings, unless a worker or SCHEDULE names them (W131)."""
     commands = [*project.deploy.workers, *project.deploy.schedule]
     names = set()
     schedule: dict[str, str] = {}
     for name, record in _records(loaded):
-        for words, code, when in _cron_jobs(record):
-            if any(all(re.search(rf"\b{re.escape(word)}\b", each) for word in words) for each in commands):
-                continue
-            # SCHEDULE has one time for each command.
+        job = _as_cron_job(record)
+        if job is None or any(map(job.is_named_in, commands)):
+            continue
+        names.add(name)
+        code = job.code
+        for when in job.times:
+            # SCHEDULE has one time for each command, so each further time needs another text.
             while _as_command(code) in schedule:
                 code += "; pass"
             schedule[_as_command(code)] = when
-            names.add(name)
     # The classes of django-cron have their times in their code.
     if loaded.values.get("CRON_CLASSES") and loaded.has_app("django_cron") and "runcrons" not in " ".join(commands):
         schedule["runcrons --silent"] = "minutely"
@@ -89,23 +101,35 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
         yield Finding("W131", message, f"If no worker runs them, add to {project.file}:", lines)
 
 
-def _cron_jobs(record: list[Any] | dict[str, Any]) -> Iterator[tuple[list[str], str, str]]:
-    """Yield a job's names, its code and each of its times, if the record has a crontab's time and a dotted path."""
+@dataclass(frozen=True)
+class _CronJob:
+    words: list[str]  # a command that has all of them seems to run this job
+    code: str
+    times: list[str]  # in systemd's format
+
+    def is_named_in(self, command: str) -> bool:
+        return all(re.search(rf"\b{re.escape(word)}\b", command) for word in self.words)
+
+
+def _as_cron_job(record: list[Any] | dict[str, Any]) -> _CronJob | None:
+    """Return the job in a list or dictionary that has a crontab's time and a dotted path, like those of CRONJOBS."""
     values = list(record.values() if isinstance(record, dict) else record)
-    texts = [each for each in values if isinstance(each, str)]
+    texts = [value for value in values if isinstance(value, str)]
     times = next(filter(None, map(as_calendar_events, texts)), None)
     function = next(filter(None, map(_FUNCTION.fullmatch, texts)), None)
     if not times or not function:
-        return
+        return None
     if isinstance(record, dict):
         values = [record.get("args"), record.get("kwargs")]
-    args = next((each for each in values if isinstance(each, list)), [])
-    kwargs = next((each for each in values if isinstance(each, dict)), {})
-    arguments = [*map(repr, args), *([f"**{kwargs!r}"] if kwargs else [])]
+    args = next((value for value in values if isinstance(value, list)), [])
+    kwargs = next((value for value in values if isinstance(value, dict)), {})
+    arguments = list(map(repr, args))
+    if kwargs:
+        arguments.append(f"**{kwargs!r}")
     name = function["name"]
     code = f"from {function['module']} import {name}; {name}({', '.join(arguments)})"
-    for when in times:
-        yield [str(args[0])] if name == "call_command" and args else [function["module"], name], code, when
+    words = [str(args[0])] if name == "call_command" and args else [function["module"], name]
+    return _CronJob(words, code, times)
 
 
 def _as_command(code: str) -> str:
@@ -118,11 +142,11 @@ def _records(loaded: LoadedSettings) -> Iterator[tuple[str, Any]]:
     """Yield each list and dictionary in the settings, after the name of its setting."""
     for name, value in loaded.values.items():
         if not name.startswith(("LITEFS", "_")):
-            yield from ((name, each) for each in _containers(value))
+            yield from ((name, record) for record in _containers(value))
 
 
 def _containers(value: object) -> Iterator[object]:
     if isinstance(value, list | dict):
         yield value
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from _containers(each)
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _containers(item)

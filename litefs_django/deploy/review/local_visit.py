@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import re
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy.common import tracebacks
@@ -25,21 +24,22 @@ _MAX_SIZE = 100 << 20  # bytes of the local databases; copying more would delay 
 
 @dataclass(frozen=True)
 class Visited:
-    """`missing` has each static file that a page lacks, with that page. `obstacles` are what only the machines have."""
+    """The result of the visit on this computer."""
 
-    findings: Sequence[Finding] = ()
-    missing: Mapping[str, str] = field(default_factory=dict)
-    obstacles: Sequence[str] = ()
+    findings: Sequence[Finding] = ()  # about migrations and pages that fail
+    missing: Mapping[str, str] = field(default_factory=dict)  # each static file that a page lacks, with that page
+    obstacles: Sequence[str] = ()  # the reasons why a part is left to the machines
     repeats_migration: bool = False  # an empty database may not show that
     assets: Sequence[Finding] = ()  # about the pictures and stylesheets of the pages
 
 
 def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, temporary: Path) -> Visited:
+    """Visit the site with a copy of the owner's databases. Report failures only if empty ones fail, too."""
     if shipped.error or not shipped.values.get("SECRET_KEY"):  # both have their own refusal
         return Visited()
     if "litefs_django.E126" in project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ()):
         return Visited()
-    if commands := [it for it in project.deploy.build if not _NOT_NEEDED.search(it)]:
+    if commands := [command for command in project.deploy.build if not _NOT_NEEDED.search(command)]:
         return Visited(obstacles=[f"the pages may need the result of {commands[0]!r}."])
     # A migrated database saves time, and has the rows that pages need. But it may belong to another branch.
     files = _small_databases(shipped)
@@ -51,12 +51,14 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
 
 
 def _small_databases(shipped: LoadedSettings) -> dict[str, Path]:
-    names = {alias: Path(str(each.get("NAME"))).name for alias, each in shipped.values.get("DATABASES", {}).items()}
+    """Return the local databases by their names on the machines; none if they are empty or too large."""
+    names = {alias: Path(str(entry.get("NAME"))).name for alias, entry in shipped.values.get("DATABASES", {}).items()}
     files = {names[alias]: path for alias, path in local_databases().items() if alias in names and path.is_file()}
     return files if 0 < sum(path.stat().st_size for path in files.values()) < _MAX_SIZE else {}
 
 
 def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str, Path]) -> Visited:
+    """Run the task `visit_locally` with copies of the databases in `files`. The other databases are empty."""
     directory = Path(tempfile.mkdtemp(dir=temporary))
     deploy = project.deploy
     try:
@@ -71,14 +73,16 @@ def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str
         return Visited([Finding("E126", repeated, hint)], repeats_migration=True)
     data = "a copy of this computer's database" if files else "an empty database"
     hint = "Correct the site. If only production's data or PACKAGES are missing here, silence this check."
-    texts = (tracebacks.shorten(each).replace(f"{temporary}/site/", "").strip() for each in found["failures"])
+    texts = (tracebacks.shorten(failure).replace(f"{temporary}/site/", "").strip() for failure in found["failures"])
     findings = [Finding("E126", f"With {data}, {text}".replace("\n", "\n\t"), hint) for text in texts]
-    assets = [*_as_refused(project, found["refused"]), *_as_unshared(project, found["unshared"])]
+    assets = list(_as_refused(project, found["refused"]))
+    if project.is_cluster:
+        assets += [as_unshared(from_json(Unshared, fields), project.file) for fields in found["unshared"]]
     return Visited(findings, found["missing"], found["obstacles"], assets=assets)
 
 
 def _as_refused(project: Project, pages: Mapping[str, str]) -> Iterator[Finding]:
-    """`pages` has each upload that its visitor may not read, with the page that shows it."""
+    """Warn about uploads that visitors may not read. `pages` has the page that shows each."""
     if not pages or project.deploy.public_uploads is True:
         return
     message = f"Visitors get a 403 for {listing(pages)} in {listing(pages.values())}: the URL has no signature."
@@ -94,7 +98,5 @@ def _public_entry(name: str) -> str:
     return re.sub(r"(/\d+)+$", "", directory) + "/" if directory else name
 
 
-def _as_unshared(project: Project, found: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
-    if project.is_cluster:
-        for unshared in (from_json(Unshared, each) for each in found):
-            yield Finding("E136", unshared.message, *unshared.fix(project.file))
+def as_unshared(unshared: Unshared, file: str) -> Finding:
+    return Finding("E136", unshared.message, *unshared.fix(file))

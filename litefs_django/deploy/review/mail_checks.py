@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from importlib import import_module
-from typing import Any
 
 from django.conf import settings
 
@@ -28,26 +27,27 @@ _ALERTS = (  # for a file that does not call configure_machine
 
 
 def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Warn about mail that would not arrive, but only if the site sends mail."""
     for finding in _check_delivery(deploy, file, _SENDERS):
         if sender := mail_sender():
             yield replace(finding, message=f"{finding.message} The site sends mail because of {sender}.")
 
 
 def _check_delivery(deploy: DeploySettings, file: str, senders: Sequence[str]) -> Iterator[Finding]:
-    own: Any = settings
+    """Yield the first reason why mail would not arrive. `senders` are the settings with the sender's address."""
     password = 'os.environ["EMAIL_PASSWORD"]'
-    if settings.is_overridden("MAILERS"):  # type: ignore[misc]
-        mailer: Mapping[str, Any] = own.MAILERS.get("default", {})
+    if settings.is_overridden("MAILERS"):  # type: ignore[misc]  # since Django 6.1
+        mailer = settings.MAILERS.get("default", {})  # type: ignore[misc]
         backend = mailer.get("BACKEND", _SMTP)
         host = mailer.get("OPTIONS", {}).get("host")
         options = f'"host": "smtp.example.com", "port": 587, "use_tls": True, "username": "...", "password": {password}'
         lines = [f'MAILERS["default"] = {{"BACKEND": "{_SMTP}", "OPTIONS": {{{options}}}}}']
     else:
-        backend = own.EMAIL_BACKEND
-        host = own.EMAIL_HOST
+        backend = settings.EMAIL_BACKEND
+        host = settings.EMAIL_HOST
         lines = [f'EMAIL_BACKEND = "{_SMTP}"', 'EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "smtp.example.com", 587, True']
         lines += [f'EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "...", {password}']
-    rejected = [name for name in senders if is_rejected_sender(getattr(own, name))]
+    rejected = [name for name in senders if is_rejected_sender(getattr(settings, name))]
     sender_lines = [f'{name} = "noreply@{deploy.domains[0].removeprefix("www.")}"' for name in rejected]
     lines += sender_lines
     hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and these lines with your mail server to {file}. {BLOCKED_PORTS}"
@@ -57,12 +57,13 @@ def _check_delivery(deploy: DeploySettings, file: str, senders: Sequence[str]) -
     elif backend == _SMTP and host in ("localhost", "127.0.0.1"):
         yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
     elif rejected:
-        values = " and ".join(f"{name} is {getattr(own, name)!r}" for name in rejected)
+        values = " and ".join(f"{name} is {getattr(settings, name)!r}" for name in rejected)
         hint = f"Add an address that your mail service has verified to {file}, like this:"
         yield Finding("W112", f"Many mail services reject the sender: {values}.", hint, sender_lines)
 
 
 def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Warn if alerts would reach nobody."""
     if alerts and alerts.mail_admins:
         hint = f'Correct that in {file}, or turn LITEFS["ALERTS"]["MAIL_ADMINS"] off.'
         if not settings.ADMINS:

@@ -19,6 +19,7 @@ def find_pending(applied: dict[str, list[list[str]]]) -> dict[str, Any]:
     """
     pending = []
     for alias in conf.databases():
+        # Django plans migrations from a database's records, so give it one with those of the machines.
         in_memory = connections[alias].settings_dict | {"NAME": ":memory:", "OPTIONS": {}}
         connections[alias] = DatabaseWrapper(in_memory, alias)
         for app, name in applied.get(alias, applied.get("", ())):

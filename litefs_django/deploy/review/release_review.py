@@ -25,11 +25,7 @@ from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 
 class ReleaseReview:
-    """`text` is the deployment's settings module, which each release has as litefs_settings.py.
-
-    `site` is None if the release does not load. `warnings` cannot stop a deploy. `findings` lacks the silenced ones.
-    `secret_key` is the SECRET_KEY of the release.
-    """
+    """Collects the findings about a release. `text` is the deployment's settings, which become litefs_settings.py."""
 
     def __init__(self, project: Project, text: str, environment: Mapping[str, str], temporary: Path) -> None:
         self._project = project
@@ -42,11 +38,11 @@ class ReleaseReview:
         module.write_text(text, "utf-8")
         name = (project.directory / layout.SETTINGS_FILE).relative_to(project.root).as_posix()
         self.files = dict(sorted((project.files.shipped | {name: module}).items()))
-        self.site: Site | None = None
-        self.secret_key: str | None = None
-        self.findings: list[Finding] = []
-        self.warnings: list[str] = []
-        self._description: Description | None = None  # stays None if the release does not load
+        self.site: Site | None = None  # stays None if the release does not load
+        self.secret_key: str | None = None  # that of the release
+        self.findings: list[Finding] = []  # after `run`, without the silenced ones
+        self.warnings: list[str] = []  # these cannot stop a deploy
+        self._description: Description | None = None
         self._visited = Visited()
         self._lacking_packages: list[str] = []
 
@@ -64,10 +60,10 @@ class ReleaseReview:
         if requirements is not None:
             self._check_requirements(requirements, refusals)
         silenced = self._project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
-        self.findings = [each for each in self.findings if each.id not in silenced]
+        self.findings = [finding for finding in self.findings if finding.id not in silenced]
 
     def _check_settings(self, refusals: Refusals) -> LoadedSettings:
-        """Return the settings of the release. From now on, `loader` has all that they need."""
+        """Load, check and return the settings of the release. Give `loader` the variables that they have needed."""
         project = self._project
         env_file = project.deploy.env_file
         shipped = self.loader.load_settings(self._text)
@@ -126,19 +122,18 @@ class ReleaseReview:
         elif not requirements.source:
             message = "The project lists no dependencies, so the machines get only Django."
             self.findings.append(Finding("W113", message, "Write a requirements.txt."))
-        self.findings += [
-            Finding("W113", text, "--dry-run -v 2 prints what pip gets.") for text in requirements.warnings
-        ]
+        for text in requirements.warnings:
+            self.findings.append(Finding("W113", text, "--dry-run -v 2 prints what pip gets."))
 
     def _check_directories(self) -> None:
+        """Raise DeployError if a directory cannot be kept or shared as the settings ask."""
         project = self._project
         listed = [("DIRECTORIES", name) for name in project.deploy.directories]
         listed += [("SHARED_DIRECTORIES", name) for name in project.deploy.shared_directories]
         for key, name in listed:
             path = project.path(name)
-            has_code = project.directory.is_relative_to(path) or any(
-                it.suffix == ".py" and path in it.parents for it in project.files.shipped.values()
-            )
+            modules = (file for file in project.files.shipped.values() if file.suffix == ".py")
+            has_code = project.directory.is_relative_to(path) or any(path in module.parents for module in modules)
             if project.root not in path.parents or has_code or os.path.isfile(path):
                 raise DeployError(
                     f'LITEFS_DEPLOY["{key}"]: {name!r} is not valid. Name a directory in {project.root} that '
@@ -160,6 +155,7 @@ class ReleaseReview:
             )
 
     def _unpack(self) -> Loader:
+        """Copy the release, create the directories in which the site writes, and return a loader for the copy."""
         project = self._project
         loader = Loader.for_release(project.directory, project.root, self.files, self._import_paths, self._temporary)
         # Also those that the owner has not named yet: the site may not load without them, which would hide findings.
@@ -170,6 +166,7 @@ class ReleaseReview:
         return loader.having(self._environment)
 
     def _describe(self, shipped: LoadedSettings, has_several_processes: bool) -> Description:
+        """Run the task `describe`, and store `site`, its findings and its warnings. Raise DeployError."""
         project = self._project
         deploy = project.deploy
         try:
@@ -200,7 +197,7 @@ class ReleaseReview:
             **field_values(description.site),
         )
         self.findings += description.findings
-        self.warnings = [each.replace(f"{self._copy}/", "") for each in description.warnings]
+        self.warnings = [warning.replace(f"{self._copy}/", "") for warning in description.warnings]
         if reason := shipped.online_reason or project.loaded.online_reason:
             self.warnings.append(
                 f"The settings were loaded with the network and {deploy.env_file}. The site has failed without a "

@@ -1,4 +1,4 @@
-"""The result of the task `describe`. The command reads it without the task's slow imports."""
+"""The result of the task `describe`. It has its own module, so that the command avoids the task's slow imports."""
 
 from __future__ import annotations
 

@@ -7,10 +7,9 @@ import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import filterfalse
 from pathlib import Path
 
-from litefs_django.checks.local_data_scan import LOCAL_SERVER
+from litefs_django.checks.local_data_scan import match_local_server
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -30,17 +29,10 @@ _FOR_DEVELOPMENT = re.compile(r"(\b|_)DEV(ELOPMENT)?_?(SERVER|\b|_)", re.IGNOREC
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
 _WRITABLE = (layout.STATE, "/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine
-WORKERS = {
-    "huey.contrib.djhuey": "python manage.py run_huey",
-    "django_tasks_db": "python manage.py litefs_worker",
-    "django_q": "python manage.py qcluster",
-    "django_rq": "python manage.py rqworker",
-    "django_dramatiq": "python manage.py rundramatiq",
-}
 
 
 class SettingsChecks:
-    """`shipped` are the settings in the copy of the release, which is in the directory `copy`."""
+    """Checks `shipped`, the settings that were loaded in `copy`, the directory with the copy of the release."""
 
     def __init__(self, project: Project, shipped: LoadedSettings, copy: Path, environment: Mapping[str, str]) -> None:
         self._project = project
@@ -51,23 +43,23 @@ class SettingsChecks:
         self._env_file = project.deploy.env_file
 
     def run(self, base: str) -> Iterator[Finding]:
-        """`base` is the name of the site's own settings module."""
+        """Yield all findings. `base` is the name of the site's own settings module."""
         yield from self._check_sources()
-        if not self._shipped.error:
-            yield from self._check_outside()
-            yield from self._check_module(base)
-            yield from self._check_debug()
-            for name in ("SECRET_KEY", "STATIC_ROOT"):
-                old = self._shipped.base.get(name)
-                if old and old != self._shipped.values.get(name):
-                    yield from self._check_copies(name, old)
-            yield from self._check_hosts(base)
-            yield from self._check_replaced(base)
-            yield from self._check_local_urls()
-            yield from self._check_log_files()
-            yield from self.check_local_servers()
-            yield from self.check_workers()
-            yield from self._check_backup()
+        if self._shipped.error:  # the other checks need the values
+            return
+        yield from self._check_outside()
+        yield from self._check_module(base)
+        yield from self._check_debug()
+        yield from self._check_copies("SECRET_KEY")
+        yield from self._check_copies("STATIC_ROOT")
+        yield from self._check_hosts(base)
+        yield from self._check_replaced(base)
+        yield from self._check_local_urls()
+        yield from self._check_log_files()
+        yield from check_local_servers(self._project, self._shipped)
+        yield from job_checks.check_workers(self._project, self._shipped)
+        if not self._shipped.values["LITEFS"].get("BACKUP"):
+            yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {self._file}.')
 
     def _in_checkout(self, path: str) -> Path:
         return Path(path.replace(str(self._copy), str(self._project.root), 1))
@@ -76,13 +68,12 @@ class SettingsChecks:
         """Find the files and variables of this computer that the settings read, and the machines lack."""
         project = self._project
         shipped = self._shipped
-        here = self._project.loaded
         differing = [] if shipped.error else self._differing()
         if not shipped.error and not differing:
             return
         effect = f"Without them, these settings differ: {listing(differing)}." if differing else "They may be needed."
         # A file that turns DEBUG on is for local use.
-        code = "W105" if here.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
+        code = "W105" if project.loaded.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
         read, files = self._local_files()
         if others := [path for path in files if ".env" not in path.name]:
             message = f"The settings read files that the release leaves out: {listing(map(project.name, others))}."
@@ -94,7 +85,7 @@ class SettingsChecks:
         """Return the project's files that the settings read, and the sources of settings that the release lacks."""
         project = self._project
         read = {path for path in map(Path, project.loaded.files) if is_in_project(path, project.root)}
-        files = {path for each in read if each.is_file() for path in project.files.left_out(each)}
+        files = {path for file in read if file.is_file() for path in project.files.left_out(file)}
         return read, files | (set(filter(Path.is_file, project.directory.glob(".env"))) - project.files.paths)
 
     def _check_variables(self, read: set[Path], env_files: set[Path], code: str, effect: str) -> Iterator[Finding]:
@@ -108,15 +99,17 @@ class SettingsChecks:
             yield Finding(code, message, f"Add those that production needs to {self._env_file}.", lines)
 
     def _differing(self) -> list[str]:
+        """Return the settings whose values differ between the checkout and the release, except by their paths."""
         here = self._project.loaded.values
         shipped = self._shipped.values
-        copy, root = (json.dumps(str(each))[1:-1] for each in (self._copy, self._project.root))
+        copy = _escaped(str(self._copy))
+        root = _escaped(str(self._project.root))
         texts = {name: json.dumps(shipped.get(name)) for name in {*here, *shipped} - {"SECRET_KEY"}}
-        made_up = [json.dumps(each)[1:-1] for each in self._shipped.stand_ins.values() if each]
+        made_up = [_escaped(value) for value in self._shipped.stand_ins.values() if value]
         return [
             name
             for name, text in texts.items()
-            if text.replace(copy, root) != json.dumps(here.get(name)) and not any(each in text for each in made_up)
+            if text.replace(copy, root) != json.dumps(here.get(name)) and not any(value in text for value in made_up)
         ]
 
     def _check_outside(self) -> Iterator[Finding]:
@@ -139,6 +132,7 @@ class SettingsChecks:
             yield Finding("E111", message, hint)
 
     def _check_module(self, base: str) -> Iterator[Finding]:
+        """Find a settings module for development that the machines would use."""
         loaded = set(map(self._in_checkout, self._shipped.files))
         modules = modules_for(self._project.deployment, base) if base else {}
         is_development = is_for_development(base) or self._shipped.base.get("DEBUG")
@@ -151,10 +145,11 @@ class SettingsChecks:
             if is_complete(path):
                 yield Finding("E115", message, f"Replace the import in {self._file} with:", [f"from {name} import *"])
             else:
-                hint = f"Set the variable that selects it in {self._env_file}{self._unset('ENV|MODE')}."
+                hint = f"Set the variable that selects it in {self._env_file}{self._unset_variables('ENV|MODE')}."
                 yield Finding("E115", message, hint)
 
-    def _unset(self, pattern: str) -> str:
+    def _unset_variables(self, pattern: str) -> str:
+        """Return a remark that names the matching variables that the settings have read in vain, or ""."""
         names = [name for name in self._shipped.unset if re.search(pattern, name) and "PYTHON" not in name]
         return f" (the settings read {listing(names)})" if names else ""
 
@@ -162,9 +157,9 @@ class SettingsChecks:
         if self._shipped.values.get("DEBUG"):
             message = "DEBUG is true on the machines, so error pages show the code and the settings to visitors."
             yield Finding("E116", message, f"Add to {self._file}:", ["DEBUG = False"])
-        paths = [Path(each) for each in self._shipped.with_debug if each.endswith(".py")]
+        paths = [Path(file) for file in self._shipped.with_debug if file.endswith(".py")]
         modules = {path: ast.parse(path.read_bytes()) for path in paths if path.is_relative_to(self._copy)}
-        variable = f"with a variable in {self._env_file}{self._unset('DEBUG|ENV|MODE|PROD')}"
+        variable = f"with a variable in {self._env_file}{self._unset_variables('DEBUG|ENV|MODE|PROD')}"
         # If DEBUG is false in the end, another module has chosen the values for production.
         if self._shipped.base.get("DEBUG") and (places := self._places(debug_lines.sharing_the_condition(modules))):
             message = f"The condition that leaves DEBUG true on the machines also chooses other settings: {places}."
@@ -178,8 +173,11 @@ class SettingsChecks:
     def _places(self, lines: Iterable[tuple[Path, int]]) -> str:
         return listing(f"{self._project.name(self._in_checkout(str(path)))}:{line}" for path, line in lines)
 
-    def _check_copies(self, name: str, old: object) -> Iterator[Finding]:
+    def _check_copies(self, name: str) -> Iterator[Finding]:
         """Find copies of a value that the machines' settings replace."""
+        old = self._shipped.base.get(name)
+        if not old or old == self._shipped.values.get(name):
+            return
         texts = self._shipped.texts()
         variables = [key for key, value in self._environment.items() if value == old]
         copies = [place for own, place, text in texts if text == old and not re.search("FALLBACKS|DIRS?$", own)]
@@ -193,8 +191,9 @@ class SettingsChecks:
             yield Finding("E117", message, f"{hint} to {self._file}:", [f"{place} = {name}" for place in copies])
 
     def _check_hosts(self, module: str) -> Iterator[Finding]:
-        named = filterfalse(_LOCAL_HOST.fullmatch, map(str, self._shipped.base.get("ALLOWED_HOSTS") or ()))
-        if hosts := [it for it in named if it.lower() not in self._project.deploy.domains]:
+        allowed = map(str, self._shipped.base.get("ALLOWED_HOSTS") or ())
+        domains = self._project.deploy.domains
+        if hosts := [host for host in allowed if not _LOCAL_HOST.fullmatch(host) and host.lower() not in domains]:
             message = f"The machines do not serve these entries of ALLOWED_HOSTS in {module}: {', '.join(hosts)}."
             hint = f'Add the names that visitors use to "DOMAINS" in {self._file}, without wildcards.'
             yield Finding("W117", message, hint)
@@ -203,27 +202,32 @@ class SettingsChecks:
         """Name the values of the site's own settings that the machines do not get. Show none: they may be secrets."""
         own = self._shipped.base
         values = self._shipped.values
-        places = [it for name in _COMPARED for it in _differences(name, own.get(name), values.get(name))]
-        if places := list(filterfalse(_ALWAYS.fullmatch, places)):
-            message = f"The machines replace or lack these values of {module}: {', '.join(places)}."
-            known = (*values["LITEFS"], *node_settings.OF_THE_NODES)
-            if lines := [f'LITEFS["{it}"] = site_litefs["{it}"]' for it in own.get("LITEFS") or () if it not in known]:
-                lines.insert(0, f"from {module} import LITEFS as site_litefs")
-                yield Finding("W117", message, f"To keep some, add to {self._file}:", lines)
-            else:
-                yield Finding("W117", message, f"If the machines need one, set it at the end of {self._file}.")
+        differing = [place for name in _COMPARED for place in _differences(name, own.get(name), values.get(name))]
+        places = [place for place in differing if not _ALWAYS.fullmatch(place)]
+        if not places:
+            return
+        message = f"The machines replace or lack these values of {module}: {', '.join(places)}."
+        known = (*values["LITEFS"], *node_settings.OF_THE_NODES)
+        if lines := [f'LITEFS["{key}"] = site_litefs["{key}"]' for key in own.get("LITEFS") or () if key not in known]:
+            lines.insert(0, f"from {module} import LITEFS as site_litefs")
+            yield Finding("W117", message, f"To keep some, add to {self._file}:", lines)
+        else:
+            yield Finding("W117", message, f"If the machines need one, set it at the end of {self._file}.")
 
     def _check_local_urls(self) -> Iterator[Finding]:
+        """Find URLs that lead to localhost. The fix is a variable if the settings read one of that name."""
         variables = {}
         lines = {}
         for name, place, text in self._shipped.texts():
             local = _LOCAL_URL.fullmatch(text)
-            if local and not _ONLY_ALLOWS.search(name) and not _FOR_DEVELOPMENT.search(place):
-                url = f"https://{self._project.deploy.domains[0]}{(local['path'] or '').partition('?')[0]}"
-                if variable := next((it for it in self._shipped.variables if it in (place, f"DJANGO_{place}")), None):
-                    variables[place] = f"{variable}={url}"
-                else:
-                    lines[place] = f"{place} = {json.dumps(url)}"
+            if not local or _ONLY_ALLOWS.search(name) or _FOR_DEVELOPMENT.search(place):
+                continue
+            path, _, _ = (local["path"] or "").partition("?")
+            url = f"https://{self._project.deploy.domains[0]}{path}"
+            if same := [variable for variable in self._shipped.variables if variable in (place, f"DJANGO_{place}")]:
+                variables[place] = f"{same[0]}={url}"
+            else:
+                lines[place] = f"{place} = {json.dumps(url)}"
         for file, found in ((self._env_file, variables), (self._file, lines)):
             if places := listing(found):
                 message = f"{places}: the URL leads to localhost, where visitors and the machines find no server."
@@ -232,9 +236,10 @@ class SettingsChecks:
     def _check_log_files(self) -> Iterator[Finding]:
         """Find logs outside of the release. Django does not start if it cannot open one."""
         handlers = (self._shipped.values.get("LOGGING") or {}).get("handlers", {})
+        writable = [self._copy.parent, *map(Path, _WRITABLE)]
         for name, handler in handlers.items():
             path = Path(handler.get("filename") or "")
-            if path.is_absolute() and not any(path.is_relative_to(it) for it in (str(self._copy.parent), *_WRITABLE)):
+            if path.is_absolute() and not any(map(path.is_relative_to, writable)):
                 place = f'LOGGING["handlers"][{json.dumps(name)}]'
                 kept = {key: handler[key] for key in ("level", "formatter", "filters") if key in handler}
                 line = f"{place} = {json.dumps({'class': 'logging.StreamHandler', **kept})}"
@@ -242,31 +247,28 @@ class SettingsChecks:
                 hint = f"To read these records with `litefs_deploy logs` instead, add to {self._file}:"
                 yield Finding("E130", message, hint, [line])
 
-    def check_local_servers(self) -> Iterator[Finding]:
-        places: dict[str, list[str]] = {}
-        for name, place, text in self._shipped.texts():
-            local = LOCAL_SERVER.fullmatch(re.sub("//.*@", "//", text).partition("?")[0])
-            if local and re.search("CACHES|CHANNEL|BROKER|CELERY|HUEY|RQ_|Q_CLUSTER", name):
-                places.setdefault(_server_package(text), []).append(place)
-        for package, found in places.items():
-            message = f"{listing(found)}: the site expects {package} on its own machine."
-            hint = "Use a server that all machines reach, or a backend that needs none."
-            is_installed = package in self._project.deploy.packages
-            if self._project.is_cluster:
-                message += " Each machine would have its own, with other data."
-                yield Finding("W106" if is_installed else "E119", message, hint)
-            elif not is_installed:
-                line = f'LITEFS_DEPLOY.setdefault("PACKAGES", []).append("{package}")'
-                yield Finding("E119", message, f"{hint} To install it, add to {self._file}:", [line])
 
-    def check_workers(self) -> Iterator[Finding]:
-        workers = [command for app, command in WORKERS.items() if self._shipped.has_app(app)]
-        yield from job_checks.check_workers(self._project, self._shipped, workers)
-        yield from job_checks.check_schedule(self._project, self._shipped)
+def check_local_servers(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
+    """Report caches and queues that expect their server on the same machine (E119, W106)."""
+    places: dict[str, list[str]] = {}
+    for name, place, text in loaded.texts():
+        if match_local_server(text) and re.search("CACHES|CHANNEL|BROKER|CELERY|HUEY|RQ_|Q_CLUSTER", name):
+            places.setdefault(_server_package(text), []).append(place)
+    for package, found in places.items():
+        message = f"{listing(found)}: the site expects {package} on its own machine."
+        hint = "Use a server that all machines reach, or a backend that needs none."
+        is_installed = package in project.deploy.packages
+        if project.is_cluster:
+            message += " Each machine would have its own, with other data."
+            yield Finding("W106" if is_installed else "E119", message, hint)
+        elif not is_installed:
+            line = f'LITEFS_DEPLOY.setdefault("PACKAGES", []).append("{package}")'
+            yield Finding("E119", message, f"{hint} To install it, add to {project.file}:", [line])
 
-    def _check_backup(self) -> Iterator[Finding]:
-        if not self._shipped.values["LITEFS"].get("BACKUP"):
-            yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {self._file}.')
+
+def _escaped(text: str) -> str:
+    """Return the text as it appears inside a string of JSON."""
+    return json.dumps(text)[1:-1]
 
 
 def _server_package(address: str) -> str:
@@ -281,10 +283,10 @@ def _server_package(address: str) -> str:
 def _differences(place: str, own: object, value: object) -> Iterator[str]:
     """Yield the places in which `value` does not contain all of `own`."""
     if isinstance(own, dict) and isinstance(value, dict):
-        for key, each in own.items():
-            yield from _differences(f"{place}[{json.dumps(key)}]", each, value.get(key))
+        for key, item in own.items():
+            yield from _differences(f"{place}[{json.dumps(key)}]", item, value.get(key))
     elif isinstance(own, list) and isinstance(value, list):
-        if any(each not in value for each in own):
+        if any(item not in value for item in own):
             yield place
     elif own not in (value, None, "django.db.backends.sqlite3"):
         yield place

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import sys
-from pathlib import Path
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -18,6 +17,7 @@ from litefs_django.deploy.local.nodes import answers
 from litefs_django.deploy.local.workspace import NAMES, Workspace
 from litefs_django.management.base import LiteFSCommand, find_manage_py
 
+_LIVENESS = "/litefs/liveness"
 _TIMEOUT = 30.0  # seconds for a node to start, or to become the primary
 
 
@@ -37,7 +37,7 @@ class Command(LiteFSCommand):
     def handle(self, *, action: str | None, **options: Any) -> None:
         if sys.platform != "linux":
             raise CommandError("LiteFS runs only on Linux. Use a virtual machine. litefs_deploy works without one.")
-        from litefs_django.deploy.local.launcher import Launcher
+        from litefs_django.deploy.local.launcher import launch
         from litefs_django.deploy.local.preparing import prepare
 
         if action == "prepare":
@@ -46,36 +46,40 @@ class Command(LiteFSCommand):
         manage_py = find_manage_py("litefs_local")
         try:
             if action is None:
-                console = Console(self.stdout, self.stderr, is_interactive=False, verbosity=self.verbosity)
-                Launcher(manage_py, console, shows_whole_log=self.verbosity > 1).run()
+                launch(manage_py, Console(self.stdout, self.stderr, is_interactive=False, verbosity=self.verbosity))
             else:
-                self._act(manage_py, action, options)
+                self._act(Workspace(manage_py), action, options)
         except LiteFSError as error:
             raise CommandError(str(error) if self.verbosity > 1 else tracebacks.shorten(str(error))) from error
         except OSError as error:
             raise CommandError(f"{error.filename or 'This computer'}: {error.strerror or error}.") from error
 
-    def _act(self, manage_py: Path, action: str, options: dict[str, Any]) -> None:
+    def _act(self, workspace: Workspace, action: str, options: dict[str, Any]) -> None:
+        """Run an action of another terminal on the running cluster."""
         from litefs_django.deploy.local import node_commands
 
-        workspace = Workspace(manage_py)
         nodes = workspace.read()
         if action == "status":
-            name = next((name for name, it in nodes.items() if answers(it.port, "/litefs/liveness")), NAMES[0])
+            live = (name for name, node in nodes.items() if answers(node.port, _LIVENESS))
+            name = next(live, NAMES[0])
             code = node_commands.run(workspace, name, ["litefs_status"])
-            for stopped in (each for each in nodes if nodes[each].pid is None):
-                self._say_down(stopped)
+            for other, node in nodes.items():
+                if node.pid is None:
+                    self._say_down(other)
             sys.exit(f"{name} has stopped. Try again." if code is None else code)
-        if action == "manage":
+        elif action == "manage":
             sys.exit(node_commands.run_on_primary(workspace, [options["name"], *options["arguments"]], _TIMEOUT))
-        name = options["node"]
-        workspace.request(name, action)
-        if action == "kill":
-            self._say_down(name)
-        elif wait_for(lambda: answers(nodes[name].port, "/litefs/liveness"), _TIMEOUT, pause=0.1):
-            self.log(f"{name} serves at http://127.0.0.1:{nodes[name].port}/")
+        elif action == "kill":
+            workspace.request(options["node"], action)
+            self._say_down(options["node"])
         else:
+            workspace.request(options["node"], action)
+            self._wait_for_server(options["node"], nodes[options["node"]].port)
+
+    def _wait_for_server(self, name: str, port: int) -> None:
+        if not wait_for(lambda: answers(port, _LIVENESS), _TIMEOUT, pause=0.1):
             raise CommandError(f"{name} does not serve yet. It may need a second node. See the log of litefs_local.")
+        self.log(f"{name} serves at http://127.0.0.1:{port}/")
 
     def _say_down(self, name: str) -> None:
         self.log(f"{name} is down. To start it again, run: python manage.py litefs_local start {name}")

@@ -17,10 +17,10 @@ from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review import app_checks, file_checks
+from litefs_django.deploy.review import app_checks, file_checks, job_checks
 from litefs_django.deploy.review.cron_times import as_calendar_events
 from litefs_django.deploy.review.findings import Finding, causes_first
-from litefs_django.deploy.review.settings_checks import SettingsChecks
+from litefs_django.deploy.review.settings_checks import SettingsChecks, check_local_servers
 from litefs_django.huey import DatabaseHuey
 
 calls: list[object] = []
@@ -52,6 +52,10 @@ class Site:
         project = self.project
         return SettingsChecks(project, project.loaded, self.directory, {})
 
+    def check_workers(self) -> Iterable[Finding]:
+        project = self.project
+        return job_checks.check_workers(project, project.loaded)
+
     def follow(self, findings: Iterable[Finding]) -> list[str]:
         """Run the lines of the findings, and return their ids."""
         findings = list(findings)
@@ -68,8 +72,8 @@ def test_the_lines_run_the_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[st
         ("0 5 * * *", "django.core.management.call_command", ["check"], {"tags": ["models"]}),
     ]
     site = Site(tmp_path, CRONJOBS=jobs, ANY_NAME={"a": {"call": name, "when": "0 6 * * *", "args": [1]}})
-    assert site.follow(site.checks.check_workers()) == ["W131"]
-    assert list(site.checks.check_workers()) == []
+    assert site.follow(site.check_workers()) == ["W131"]
+    assert list(site.check_workers()) == []
     deploy = site.project.deploy
     assert "E103" not in [each.code for each in app_checks.check_schedule(deploy, "")]
     times = ["*-*-* *:00/5", "*-*-* 00:00", "Mon *-*-* 04:00", "*-*-* 05:00", "*-*-* 06:00"]
@@ -85,10 +89,10 @@ def test_a_job_that_the_schedule_has(tmp_path: Path) -> None:
     jobs = [("@daily", "django.core.management.call_command", [name]) for name in ("clearsessions", "report")]
     site = Site(tmp_path, CRONJOBS=jobs, CRON_CLASSES=["shop.cron.Job"], INSTALLED_APPS=["django_cron"])
     site.values["LITEFS_DEPLOY"]["SCHEDULE"] = {"clearsessions": "weekly"}
-    site.follow(site.checks.check_workers())
+    site.follow(site.check_workers())
     own, report, classes = site.project.deploy.schedule
     assert (own, "report" in report, classes) == ("clearsessions", True, "runcrons --silent")
-    assert list(site.checks.check_workers()) == []
+    assert list(site.check_workers()) == []
 
 
 @pytest.mark.parametrize(
@@ -102,12 +106,12 @@ def test_the_lines_for_celery(
     site = Site(tmp_path, CELERY={"beat_schedule": {"report": {"task": "shop.tasks.report", "schedule": object()}}})
     site.values["LITEFS_DEPLOY"]["WORKERS"] = list(workers)
     monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: None)
-    assert list(site.checks.check_workers()) == []
+    assert list(site.check_workers()) == []
     monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
-    assert site.follow(site.checks.check_workers()) == codes
+    assert site.follow(site.check_workers()) == codes
     added = {" ".join(each.split()[:3]) for each in site.project.deploy.workers if each not in workers}
     assert added == {f"celery --app=config.celery_app {word}" for word in ("worker", "beat") if codes}
-    assert list(site.checks.check_workers()) == []
+    assert list(site.check_workers()) == []
 
 
 TIMES = {
@@ -147,7 +151,7 @@ def test_no_line_gives_each_machine_its_own_data(
     tmp_path: Path, name: str, machines: str, remaining: list[str]
 ) -> None:
     def findings() -> list[Finding]:
-        return [*file_checks.check_written(site.project, {}), *site.checks.check_local_servers()]
+        return [*file_checks.check_written(site.project, {}), *check_local_servers(site.project, site.project.loaded)]
 
     (tmp_path / "manage.py").touch()
     site = Site(tmp_path, machines, JOBS=tmp_path / name, CELERY_BROKER_URL="redis://localhost")
