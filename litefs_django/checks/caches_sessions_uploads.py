@@ -224,7 +224,7 @@ def media_prefixes() -> dict[str, bool]:
     """Return the directory of each storage below MEDIA_ROOT, like "editor/", and True if MEDIA_URL serves its URLs."""
     root = Path(os.path.abspath(settings.MEDIA_ROOT))
     found = {}
-    for storage in (local_storages() | further_storages() | further_storages("thumbnail_storages")).values():
+    for storage in disk_storages(with_thumbnails=True).values():
         if root in Path(storage.location).parents:
             prefix = f"{Path(storage.location).relative_to(root).as_posix()}/"
             found[prefix] = storage.base_url == f"{settings.MEDIA_URL}{prefix}"
@@ -236,8 +236,16 @@ def uploads_directory() -> Path | None:
     return Path(os.path.abspath(settings.MEDIA_ROOT)) if getattr(settings, SHARES_MEDIA_ROOT, False) else None
 
 
-def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:
-    """Return the storages on the disk of those fields that choose among several, as django-filer's does."""
+def disk_storages(*, with_thumbnails: bool = False) -> dict[str, Any]:
+    """Return `local_storages`, and those of fields that choose among several storages, as django-filer's does."""
+    found = local_storages() | _further_storages("storages")
+    if with_thumbnails:
+        # django-filer uses the same names for these: "public" and "private".
+        found |= {f"thumbnails of {name}": storage for name, storage in _further_storages("thumbnail_storages").items()}
+    return found
+
+
+def _further_storages(attribute: str) -> dict[str, FileSystemStorage]:
     found = {}
     for field in file_fields():
         choices = getattr(field, attribute, None)

@@ -14,7 +14,7 @@ from django.conf import settings
 from django.db import connections
 
 from litefs_django import conf
-from litefs_django.checks.caches_sessions_uploads import further_storages, is_shared, local_storages
+from litefs_django.checks.caches_sessions_uploads import disk_storages, is_shared
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
@@ -44,8 +44,7 @@ def of_node(root: Path) -> Iterator[Finding]:
     for warning in cluster_warnings(has_one_node=False, has_several_processes=True):
         code = str(warning.id).removeprefix("litefs_django.")
         yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
-    storages = local_storages() | further_storages()
-    locations = {name: str(storage.location) for name, storage in storages.items()}
+    locations = {name: str(storage.location) for name, storage in disk_storages().items()}
     if on_disk := {name: location for name, location in locations.items() if not is_shared(location)}:
         yield _as_uploads_on_disk(on_disk, root)
     deploy = deploy_settings(settings.LITEFS_DEPLOY)  # type: ignore[misc]

@@ -17,7 +17,7 @@ from django.conf import global_settings, settings
 from litefs_django import conf
 from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django._litefs.system.paths import exists
-from litefs_django.checks.caches_sessions_uploads import further_storages, is_on_disk, local_storages
+from litefs_django.checks.caches_sessions_uploads import disk_storages, is_on_disk
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
@@ -141,8 +141,7 @@ class LocalSite:
     @cached_property
     def storages(self) -> dict[str, Path]:
         """The directories of uploads, by the setting or the field that uses them."""
-        found = {name: it.location for name, it in (local_storages() | further_storages()).items()}
-        found |= {f"thumbnails of {name}": it.location for name, it in further_storages("thumbnail_storages").items()}
+        found = {name: storage.location for name, storage in disk_storages(with_thumbnails=True).items()}
         if settings.MEDIA_ROOT:
             found["MEDIA_ROOT"] = settings.MEDIA_ROOT
         return {name: Path(path).resolve() for name, path in found.items()}

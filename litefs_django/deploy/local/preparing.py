@@ -13,7 +13,7 @@ from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemF
 from django.core.management import CommandError, call_command
 
 from litefs_django._litefs.system.json_records import to_json
-from litefs_django.checks.caches_sessions_uploads import further_storages, is_on_disk, local_storages
+from litefs_django.checks.caches_sessions_uploads import disk_storages, is_on_disk
 from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.application import migrate
@@ -60,8 +60,7 @@ def _place_for_options() -> str:
 
 def _not_uploads(uploads: Path) -> list[str]:
     """Return the directories of other storages, static files and DIRECTORIES, relative to that of the uploads."""
-    groups = (local_storages(), further_storages(), further_storages("thumbnail_storages"))
-    others = [storage.location for group in groups for storage in group.values()]
+    others = [storage.location for storage in disk_storages(with_thumbnails=True).values()]
     for finder in (FileSystemFinder(), AppDirectoriesFinder()):  # MEDIA_ROOT may be static/images
         others += [storage.location for storage in finder.storages.values()]
     others += settings.LITEFS_DEPLOY["DIRECTORIES"]  # type: ignore[misc]

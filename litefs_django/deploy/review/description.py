@@ -20,7 +20,7 @@ from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install.extras import pip_command
-from litefs_django.checks.caches_sessions_uploads import find_caches, further_storages, is_shared, local_storages
+from litefs_django.checks.caches_sessions_uploads import disk_storages, find_caches, is_shared
 from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.deploy import layout
@@ -50,7 +50,7 @@ def describe(
     errors, warnings = _system_checks(has_one_node=has_one_node, has_several_processes=has_several_processes)
     options = {**settings.LITEFS_DEPLOY, "ENV_FILE": env_file}  # type: ignore[misc]
     deploy = parse_deploy_settings(json.loads(json.dumps(options, default=str)))  # as the command has read them
-    storages = {place: Path(storage.location) for place, storage in (local_storages() | further_storages()).items()}
+    storages = {place: Path(storage.location) for place, storage in disk_storages().items()}
     inside = {place: os.path.relpath(path, copy) for place, path in storages.items() if _is_in_release(path, copy)}
     home = str(Path.home())
     foreign = {place: str(path).replace(home, "~", 1) for place, path in storages.items() if place not in inside}

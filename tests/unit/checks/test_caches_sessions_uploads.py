@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -148,6 +148,18 @@ class TestUploads:
             with patch("litefs_django.checks.caches_sessions_uploads.apps", Upload._meta.apps):
                 (message,) = run_check(caches_sessions_uploads.upload_warnings)
         assert message.msg.startswith('STORAGES["default"]: ')
+
+    def test_thumbnails_hide_no_storage_of_the_same_name(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Otherwise, PUBLIC_UPLOADS = True would publish the private files of django-filer."""
+        field = SimpleNamespace(
+            storage=None,
+            storages={"private": FileSystemStorage("/srv/media/private", "/smedia/")},
+            thumbnail_storages={"private": FileSystemStorage("/srv/media/thumbnails", "/smedia/thumbnails/")},
+        )
+        monkeypatch.setattr(caches_sessions_uploads, "file_fields", lambda: [field])
+        monkeypatch.setattr(caches_sessions_uploads, "local_storages", dict)
+        with override_settings(MEDIA_ROOT="/srv/media", MEDIA_URL="/media/"):
+            assert caches_sessions_uploads.media_prefixes() == {"private/": False, "thumbnails/": False}
 
     def test_no_uploads_expected(self) -> None:
         assert run_check(caches_sessions_uploads.upload_warnings) == []
