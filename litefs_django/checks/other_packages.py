@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -73,7 +73,7 @@ def dbbackup_warnings() -> Iterator[CheckMessage]:
 
 def scheduler_warnings() -> Iterator[CheckMessage]:
     """Warn about code that seems to start a scheduler in the server's processes (W016)."""
-    if files := sorted({str(path) for path in _own_files(_NOT_IN_SERVER) if _SCHEDULER.search(_read(path))}):
+    if files := _find_modules(_SCHEDULER.search, _NOT_IN_SERVER):
         yield Warning(
             f"{', '.join(files)}: a scheduler that starts with the site runs its jobs in each process of each node. "
             "They run several times, and their writes fail on replicas.",
@@ -86,7 +86,7 @@ def scheduler_warnings() -> Iterator[CheckMessage]:
 @also_check("project", valid_settings, deploy=True)
 def own_connection_warnings() -> Iterator[CheckMessage]:
     """Warn about code that opens one of DATABASES without Django (W034)."""
-    if files := sorted({str(path) for path in _own_files(_NOT_ON_NODES) if _connects_by_name(_read(path))}):
+    if files := _find_modules(_connects_by_name, _NOT_ON_NODES):
         yield Warning(
             f"{', '.join(files)}: this code seems to open a database by its NAME, without Django. On a node, it then "
             "uses another file, or its writes are neither forwarded nor confirmed.",
@@ -99,20 +99,19 @@ def _connects_by_name(source: bytes) -> bool:
     return b"NAME" in source and bool(_OWN_CONNECTION.search(source) and _DATABASE_NAME.search(source))
 
 
-def _own_files(excluded: re.Pattern[str]) -> Iterator[Path]:
-    """Yield the project's own modules, also those that are not imported yet."""
+def _find_modules(matches: Callable[[bytes], object], excluded: re.Pattern[str]) -> list[str]:
+    """Return the project's own modules whose source matches, also those that are not imported yet."""
     directories = {Path(app.path) for app in apps.get_app_configs() if not app.name.startswith(("django.", "litefs_"))}
     for name in (settings.WSGI_APPLICATION, getattr(settings, "ROOT_URLCONF", None)):
         if name and "litefs_" not in name:
             package = sys.modules.get(str(name).partition(".")[0])
             directories.update(map(Path, getattr(package, "__path__", ())))
+    found = set()
     for directory in directories:
-        if {"site-packages", "dist-packages"}.isdisjoint(directory.parts):
-            paths = directory.rglob("*.py")
-            yield from (path for path in paths if not excluded.search(path.relative_to(directory).as_posix()))
-
-
-def _read(path: Path) -> bytes:
-    with suppress(OSError):
-        return path.read_bytes()
-    return b""
+        if not {"site-packages", "dist-packages"}.isdisjoint(directory.parts):
+            continue
+        for path in directory.rglob("*.py"):
+            with suppress(OSError):  # an unreadable file
+                if not excluded.search(path.relative_to(directory).as_posix()) and matches(path.read_bytes()):
+                    found.add(str(path))
+    return sorted(found)

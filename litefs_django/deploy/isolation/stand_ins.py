@@ -95,6 +95,7 @@ class StandIns:
             call(own, mode, dir_fd=dir_fd)
 
     def _rename(self, call: _Function, src: Any, dst: Any, **kwargs: Any) -> None:
+        # `kwargs` are descriptors of directories. Such a call gets no stand-ins.
         if not kwargs and _gets_stand_ins():
             if self._is_outside(src) and os.path.isfile(src):
                 src = self._for_writing(src, needs_content=True)
@@ -211,6 +212,7 @@ class StandIns:
 
 
 def _gets_stand_ins() -> bool:
+    """Return True for logging, and for the site's start. A migration or a view must not depend on a stand-in."""
     return callers.is_logging() or (callers.is_starting() and not callers.running_migration())
 
 

@@ -161,7 +161,8 @@ def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE,
 
 
 def _first_sentence(text: str) -> str:
-    return f"{text.partition('. ')[0].removesuffix('.')}."
+    sentence, _, _ = text.partition(". ")
+    return f"{sentence.removesuffix('.')}."
 
 
 class WrittenFiles:

@@ -62,7 +62,7 @@ def launch(manage_py: Path, console: Console) -> None:
         workspace = Workspace(manage_py)
         with nodes.delayed_signals():
             stack.enter_context(workspace.owned())
-            stack.callback(nodes.ignore_signals)
+            stack.callback(nodes.ignore_signals)  # while the workspace is removed
         site = LocalSite(manage_py.parent, workspace.path)
         site.assume_readers(console)
         ports = dict(zip(NAMES, _reserve_ports(stack), strict=False))
@@ -294,7 +294,7 @@ class _Cluster:
 
 
 def _last_lines(node: Node) -> str:
-    return "".join(f"{node.name} | {line}" for line in [*node.output][-_LAST_LINES:])
+    return "".join(f"{node.name} | {line}" for line in list(node.output)[-_LAST_LINES:])
 
 
 def _reserve_ports(stack: ExitStack) -> list[int]:

@@ -1,4 +1,4 @@
-"""Nodes of a cluster on this computer, each with its own processes, directories and ports."""
+"""Starts and stops the nodes of a cluster on this computer, also after Ctrl-C. The example project uses it, too."""
 
 from __future__ import annotations
 

@@ -74,21 +74,19 @@ class SettingsChecks:
         effect = f"Without them, these settings differ: {listing(differing)}." if differing else "They may be needed."
         # A file that turns DEBUG on is for local use.
         code = "W105" if project.loaded.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
-        read, files = self._local_files()
+        read = {path for path in map(Path, project.loaded.files) if is_in_project(path, project.root)}
+        files = {path for file in read if file.is_file() for path in project.files.left_out(file)}
+        dot_env = project.directory / ".env"
+        if os.path.isfile(dot_env) and dot_env not in project.files.paths:
+            files.add(dot_env)
         if others := [path for path in files if ".env" not in path.name]:
             message = f"The settings read files that the release leaves out: {listing(map(project.name, others))}."
             hint = f"Move production's values to {self._file} and {self._env_file}, or ship the files with this line:"
             yield Finding(code, f"{message} {effect}", hint, [adding(project, "INCLUDE", others)])
         yield from self._check_variables(read, files.difference(others), code, effect)
 
-    def _local_files(self) -> tuple[set[Path], set[Path]]:
-        """Return the project's files that the settings read, and the sources of settings that the release lacks."""
-        project = self._project
-        read = {path for path in map(Path, project.loaded.files) if is_in_project(path, project.root)}
-        files = {path for file in read if file.is_file() for path in project.files.left_out(file)}
-        return read, files | (set(filter(Path.is_file, project.directory.glob(".env"))) - project.files.paths)
-
     def _check_variables(self, read: set[Path], env_files: set[Path], code: str, effect: str) -> Iterator[Finding]:
+        """Find variables that only this computer sets. The settings may have `read` them from the local `env_files`."""
         here = self._project.loaded
         variables = set(self._shipped.unset).intersection(here.variables)
         variables -= {"TZ", *here.unset, *here.stand_ins}  # Django sets TZ
@@ -154,6 +152,7 @@ class SettingsChecks:
         return f" (the settings read {listing(names)})" if names else ""
 
     def _check_debug(self) -> Iterator[Finding]:
+        """Find a DEBUG that is true on the machines, or while the site's settings choose other values."""
         if self._shipped.values.get("DEBUG"):
             message = "DEBUG is true on the machines, so error pages show the code and the settings to visitors."
             yield Finding("E116", message, f"Add to {self._file}:", ["DEBUG = False"])
@@ -236,7 +235,7 @@ class SettingsChecks:
     def _check_log_files(self) -> Iterator[Finding]:
         """Find logs outside of the release. Django does not start if it cannot open one."""
         handlers = (self._shipped.values.get("LOGGING") or {}).get("handlers", {})
-        writable = [self._copy.parent, *map(Path, _WRITABLE)]
+        writable = [str(directory) for directory in (self._copy.parent, *_WRITABLE)]
         for name, handler in handlers.items():
             path = Path(handler.get("filename") or "")
             if path.is_absolute() and not any(map(path.is_relative_to, writable)):
