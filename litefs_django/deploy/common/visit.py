@@ -32,7 +32,7 @@ _MAX_IMAGES = 20
 _CONNECTIONS = 6  # as in browsers
 _OVERLOAD_TIMEOUT = 60.0  # seconds
 _LOCALHOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|::1")
-# The query of an asset's URL, or the hash in its name, as in "a.js?v=2", "a.0123456789ab.js" and "a-BxK3_d9q.js".
+# The query of an asset's URL, or the hash in its name, as in "a.js?v=2" and "a-BxK3_d9q.js".
 _VERSION = re.compile(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))")
 
 
