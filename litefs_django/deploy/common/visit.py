@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from enum import StrEnum
 from html.parser import HTMLParser
 from http.client import HTTPConnection, HTTPException
 from string import punctuation
+from typing import Literal
 from urllib.parse import quote, urldefrag, urljoin, urlsplit
 
 from litefs_django._litefs import overload
@@ -34,15 +34,8 @@ _OVERLOAD_TIMEOUT = 60.0  # seconds
 _LOCALHOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|::1")
 # The query of an asset's URL, or the hash in its name, as in "a.js?v=2" and "a-BxK3_d9q.js".
 _VERSION = re.compile(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))")
-
-
-class _Kind(StrEnum):
-    STYLESHEET = "stylesheet"
-    SCRIPT = "script"
-    IMAGE = "image"
-
-
-_LINKS = {"stylesheet": _Kind.STYLESHEET, "modulepreload": _Kind.SCRIPT, "icon": _Kind.IMAGE}  # by the attribute rel
+_Kind = Literal["stylesheet", "script", "image"]  # of an asset
+_LINKS: dict[str, _Kind] = {"stylesheet": "stylesheet", "modulepreload": "script", "icon": "image"}  # by rel
 
 
 @dataclass(frozen=True)
@@ -140,8 +133,8 @@ def _kind_of(tag: str, attributes: Mapping[str, str]) -> _Kind | None:
         relations = attributes.get("rel", "").lower().split()
         return next((kind for relation, kind in _LINKS.items() if relation in relations), None)
     if tag == "script" and re.fullmatch("|module|.*/javascript", attributes.get("type", "").lower()):
-        return _Kind.SCRIPT
-    return _Kind.IMAGE if tag == "img" else None
+        return "script"
+    return "image" if tag == "img" else None
 
 
 class _Assets(HTMLParser):
@@ -167,7 +160,7 @@ class _Assets(HTMLParser):
         kind = _kind_of(tag, attributes)
         if tag == "base":
             self._base = url
-        elif kind is _Kind.IMAGE:
+        elif kind == "image":
             self.kinds.setdefault(url, kind)  # the other kinds are checked more strictly
         elif kind:
             self.kinds[url] = kind
@@ -185,7 +178,7 @@ def _find_assets(url: str, page: Response) -> dict[str, _Kind]:
     kinds = parser.kinds
     if "upgrade-insecure-requests" in page.policy + html:
         kinds = {re.sub("^http:", "https:", asset): kind for asset, kind in kinds.items()}
-    images = [asset for asset, kind in kinds.items() if kind is _Kind.IMAGE]
+    images = [asset for asset, kind in kinds.items() if kind == "image"]
     for image in images[_MAX_IMAGES:]:
         del kinds[image]
     return kinds
@@ -281,7 +274,7 @@ class Visit:
             if not flaw:
                 continue
             text = f"The {kind} {asset} {flaw}"
-            if kind is not _Kind.IMAGE:
+            if kind != "image":
                 key = _VERSION.sub("", asset)
                 self._found.flaws[key] = text
                 self.flawed_urls[key] = asset
@@ -302,7 +295,7 @@ class Visit:
 def _address_flaw(url: str, kind: _Kind) -> str:
     if _is_local(url):
         return "is on the visitor's own computer. Turn the development mode off, and build the assets."
-    if url.startswith("http:") and kind is not _Kind.IMAGE:
+    if url.startswith("http:") and kind != "image":
         return "is blocked by browsers. Load it with https://."
     return ""
 
@@ -314,7 +307,7 @@ def _asset_flaw(response: Response, kind: _Kind) -> str:
         return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""
     if response.status == 403:
         return f"{response}. {_PUBLISH}"
-    if response.status == 404 and kind is not _Kind.IMAGE:
+    if response.status == 404 and kind != "image":
         return f'{response}. Check STATIC_URL, and that LITEFS_DEPLOY["BUILD"] creates and collects the file.'
     return f"{response}."
 

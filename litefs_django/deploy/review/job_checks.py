@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
@@ -80,12 +79,8 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
     names = set()
     schedule: dict[str, str] = {}
     for name, record in _records(loaded):
-        job = _as_cron_job(record)
-        if job is None or any(map(job.is_named_in, commands)):
-            continue
-        names.add(name)
-        code = job.code
-        for when in job.times:
+        for code, when in _missing_runs(record, commands):
+            names.add(name)
             # SCHEDULE has one time for each command, so each further time needs another text.
             while _as_command(code) in schedule:
                 code += "; pass"
@@ -101,24 +96,14 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
         yield Finding("W131", message, f"If no worker runs them, add to {project.file}:", lines)
 
 
-@dataclass(frozen=True)
-class _CronJob:
-    words: list[str]  # a command that has all of them seems to run this job
-    code: str
-    times: list[str]  # in systemd's format
-
-    def is_named_in(self, command: str) -> bool:
-        return all(re.search(rf"\b{re.escape(word)}\b", command) for word in self.words)
-
-
-def _as_cron_job(record: list[Any] | dict[str, Any]) -> _CronJob | None:
-    """Return the job in a list or dictionary that has a crontab's time and a dotted path, like those of CRONJOBS."""
+def _missing_runs(record: list[Any] | dict[str, Any], commands: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the code and each time of a job: a record with a crontab's time and a dotted path, as in CRONJOBS."""
     values = list(record.values() if isinstance(record, dict) else record)
     texts = [value for value in values if isinstance(value, str)]
     times = next(filter(None, map(as_calendar_events, texts)), None)
     function = next(filter(None, map(_FUNCTION.fullmatch, texts)), None)
     if not times or not function:
-        return None
+        return
     if isinstance(record, dict):
         values = [record.get("args"), record.get("kwargs")]
     args = next((value for value in values if isinstance(value, list)), [])
@@ -129,7 +114,11 @@ def _as_cron_job(record: list[Any] | dict[str, Any]) -> _CronJob | None:
     name = function["name"]
     code = f"from {function['module']} import {name}; {name}({', '.join(arguments)})"
     words = [str(args[0])] if name == "call_command" and args else [function["module"], name]
-    return _CronJob(words, code, times)
+    for command in commands:
+        if all(re.search(rf"\b{re.escape(word)}\b", command) for word in words):
+            return  # this command seems to run the job
+    for when in times:
+        yield code, when
 
 
 def _as_command(code: str) -> str:
