@@ -224,10 +224,12 @@ class Standby:
 
     def _publish(self, databases: Collection[str]) -> None:
         """Publish the last TXID of each of these databases that all required nodes have received."""
+        # A step in a thread can make a proposed record valid at any time. So read the nodes before the check.
+        required = self._required()
         if not self._is_record_safe():
             return
         reports = []
-        for name, id in self._required():
+        for name, id in required:
             report = self._reports.get(name)
             if report is None or report.id != id:
                 return

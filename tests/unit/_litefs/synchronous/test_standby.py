@@ -42,6 +42,7 @@ class Primary:
         self.record = NO_RECORD
         self.proposed: list[InSync] = []  # while Raft is stalled
         self.is_raft_stalled = False
+        self.applies_after_read = False  # as a step in a thread can
         self.txid = 5
         self.stored_version = math.inf  # of the record on a majority of the disks
         self.lags: dict[str, float] = {}
@@ -52,13 +53,19 @@ class Primary:
             names,
             writer,
             is_strict=is_strict,
-            records=lambda: [self.record, *self.proposed],
+            records=self._records,
             update=self._update,
             read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
             lag=lambda name: self.lags.get(name, 0.0),
             is_stored=lambda version: version <= self.stored_version,
         )
         self.standby.begin(1)
+
+    def _records(self) -> list[InSync]:
+        records = [self.record, *self.proposed]
+        if self.applies_after_read:
+            self.record, self.proposed = records[-1], []
+        return records
 
     async def _update(self, record: InSync) -> bool:
         assert record.version > self.record.version
@@ -359,6 +366,18 @@ async def test_nothing_is_acknowledged_before_a_majority_has_stored_the_record(t
         web1.stored_version = web1.record.version
         web1.standby.on_change()
         assert web1.file.state() is State.ALONE
+
+
+async def test_a_record_becomes_valid_while_a_confirmation_is_processed(tmp_path: Path) -> None:
+    """The disks still have the record with web2, which lacks the write."""
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        version = web1.stored_version = web1.record.version
+        web1.proposed = [replace(web1.record, version=version + 1, nodes=("web1", "web3"), receivers={"web3": "x"})]
+        web1.applies_after_read = True
+        web1.confirm("web3", 6)
+        assert not web1.file.has_received("db", 6)
 
 
 async def test_a_cut_off_primary_does_not_blame_the_disks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
