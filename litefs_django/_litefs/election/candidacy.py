@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple
 
-from litefs_django._litefs.databases.positions import (
-    Position,
-    Positions,
-    Txids,
-    has_reached,
-    is_behind,
-    parse_positions,
-)
+from litefs_django._litefs.databases.positions import Positions, Txids, has_reached, is_behind, parse_positions
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
-from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, Receipt, refusal_without_record
+from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, refusal_without_record
 from litefs_django._litefs.raft.rules.layout import FAR, Layout
 from litefs_django._litefs.raft.rules.state import AcceptDataLoss
 from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
-from litefs_django._litefs.system.async_tasks import BackgroundTasks
+from litefs_django._litefs.synchronous.receipts import ReceiptSender
+from litefs_django._litefs.system.async_tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 
@@ -58,49 +51,28 @@ class Refusal:
     has_old_data: bool
 
 
-class Receipts(Protocol):
-    """The attributes of `ReceiptSender` that matter in an election."""
+class _Verdict(NamedTuple):
+    """The `record` that allows this node to become the primary, or else a `reason` that is worth logging."""
 
-    received: Receipt
-    arrived: dict[str, Position]
-    has_followed: bool
-
-    async def review(self, applied: Positions) -> None: ...
+    record: InSync | None = None
+    reason: str = ""
 
 
+@dataclass(eq=False)
 class Candidacy:
-    """This node as a candidate for the free lease. Used in the event loop.
+    """This node as a candidate for the free lease. Used in the event loop."""
 
-    - `read_positions`: returns the positions of this node's databases, None if LiteFS does not answer
-    - `is_incomplete`: returns True if this node has not copied all databases yet, and must not become the primary
-    - `is_stopping`: returns True during a planned stop of this node
-    - `receipts`: what this node has received
-    - `replay`: `synchronous.replay.replay`, from its fourth argument on
-    - `fetch`: `last_transactions.fetch`, from its third argument on
+    member: LocalMember
+    read_positions: Callable[[], Positions | None]  # of this node's databases; None if LiteFS does not answer. Blocks.
+    is_incomplete: Callable[[], bool]  # True if this node has not copied all databases yet. Blocks.
+    is_stopping: Callable[[], bool]  # True during a planned stop of this node
+    receipts: ReceiptSender | None  # None on a witness
+    replay: Callable[[Positions, Positions], bool]  # synchronous/replay.py, with `applied` and `target`. Blocks.
+    fetch: Callable[..., Awaitable[None]]  # replication/last_transactions.py, with the arguments from `node` on
 
-    The first two and `replay` are called in a thread.
-    """
-
-    def __init__(
-        self,
-        member: LocalMember,
-        *,
-        read_positions: Callable[[], Positions | None],
-        is_incomplete: Callable[[], bool],
-        is_stopping: Callable[[], bool],
-        receipts: Receipts | None = None,
-        replay: Callable[[Positions, Positions], bool] = lambda applied, target: False,
-        fetch: Callable[..., Awaitable[None]] | None = None,
-    ) -> None:
+    def __post_init__(self) -> None:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self._tasks = BackgroundTasks()
-        self._member = member
-        self._read_positions = read_positions
-        self._is_incomplete = is_incomplete
-        self._is_stopping = is_stopping
-        self._fetch = fetch
-        self._receipts = receipts
-        self._replay = replay
         self._refusal: Refusal | None = None
         self._announced_grants = NOT_ANNOUNCED
         # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
@@ -113,54 +85,47 @@ class Candidacy:
     def refusal(self) -> Refusal | None:
         """The last refusal; None if there has been a primary since."""
         refusal = self._refusal
-        state = self._member.state
+        state = self.member.state
         if refusal is not None and state.lease is None and refusal.grants == state.grants:
             return refusal
         return None
 
     def on_change(self) -> None:
         """Call this after each change of the replicated state or the peers."""
-        self._wake()
-        state = self._member.state
+        # Wake those who wait now. Later calls of `wait_for_change` need an event that is not set.
+        self._changed.set()
+        self._changed = asyncio.Event()
+        state = self.member.state
         if state.lease is not None:
-            self._member.tell(lacks_data=False)
+            self.member.tell(lacks_data=False)
         elif self._announced_grants != state.grants:
             self._tasks.start(self._announce())
 
-    def _wake(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
-
     async def wait_for_change(self, timeout: float) -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._changed.wait(), timeout)
+        await wait_for_event(self._changed, timeout)
 
-    async def read_positions(self) -> None:
-        self.positions = await asyncio.to_thread(self._read_positions)
+    async def update_positions(self) -> None:
+        self.positions = await asyncio.to_thread(self.read_positions)
 
     async def _announce(self) -> None:
         """Read the positions of this node's databases, and send them to the other nodes."""
-        grants = self._member.state.grants
+        grants = self.member.state.grants
         self._announced_grants = grants
-        await self.read_positions()
-        if self._member.state.lease is None and self._member.state.grants == grants:
-            record, _ = self._compare_data()
-            self._member.announce(self._txids, grants, is_allowed=record is not None)
+        await self.update_positions()
+        if self.member.state.lease is None and self.member.state.grants == grants:
+            is_allowed = self._compare_data().record is not None
+            self.member.tell(positions=self._txids, grants=grants, is_allowed=is_allowed)
 
     @property
     def _txids(self) -> Txids | None:
         """The TXIDs that this node has, or is about to apply."""
         if self.positions is None:
             return None
-        return _last_txids(self.positions, self._receipts.arrived if self._receipts else {})
-
-    @property
-    def _received(self) -> Receipt | None:
-        return self._receipts.received if self._receipts else None
+        return _last_txids(self.positions, self.receipts.arrived if self.receipts else {})
 
     def _seconds_free(self) -> float:
         """Return the seconds since LiteFS first asked for the free lease. The first call begins the election."""
-        grants = self._member.state.grants
+        grants = self.member.state.grants
         if self._election_grants != grants:
             self._election_grants = grants
             self._election_began = now()
@@ -173,7 +138,7 @@ class Candidacy:
         If no such node takes the lease in time, this node takes it. With a full disk, its supervisor switches over.
         """
         seconds_free = self._seconds_free()
-        if seconds_free < FULL_DISK_WAIT and self._member.reports.declines_standby_role:
+        if seconds_free < FULL_DISK_WAIT and self.member.reports.declines_standby_role:
             return True
         return seconds_free < RESTART_WAIT and self._awaits_former_primary()
 
@@ -182,8 +147,8 @@ class Candidacy:
 
         The node cannot detect that its disk was restored from an image that is only seconds old.
         """
-        record = self._member.in_sync
-        if self._receipts is None or self._receipts.has_followed or self._member.name not in record.receivers:
+        record = self.member.in_sync
+        if self.receipts is None or self.receipts.has_followed or self.member.name not in record.receivers:
             return False
         # After an orderly stop, the final positions show what a node lacks.
         return record.final is None and any(name not in record.receivers for name in self._find_hopeful(record))
@@ -194,20 +159,20 @@ class Candidacy:
         The missing transactions were not acknowledged. But the backup may have them, or a program that does not wait
         for the standby may have written them.
         """
-        record = self._member.in_sync
+        record = self.member.in_sync
         if record.final is None or self._seconds_free() >= RESTART_WAIT:
             return False
         final = parse_positions(record.final)
         if has_reached(self.positions or {}, final):
             return False
-        peers = self._member.peers
+        peers = self.member.peers
         known = [self._last_known(peers[name]) for name in self._find_hopeful(record) if name in peers]
         return any(txids is None or not is_behind(txids, _last_txids(final)) for txids in known)
 
     def _find_hopeful(self, record: InSync) -> list[str]:
         """Return the connected nodes that may have the newest data."""
         hopeful = []
-        for name, hello in self._member.peers.items():
+        for name, hello in self.member.peers.items():
             # After an orderly stop, any node that can be the primary may have the final positions.
             may_have_final = record.final is not None and hello.copies is not None
             if (name in record.nodes or may_have_final) and not hello.lacks_data:
@@ -219,7 +184,7 @@ class Candidacy:
 
         Otherwise, fetch the transactions that other nodes have and this one lacks.
         """
-        member = self._member
+        member = self.member
         until = now() + MAX_WAIT
         while member.state.lease is None:
             layout = member.layout
@@ -239,7 +204,7 @@ class Candidacy:
 
     def _may_be_behind(self, layout: Layout) -> bool:
         """Return True if a node may be ahead. A far one's positions would take too long, unless it is a rival."""
-        member = self._member
+        member = self.member
         grants = member.state.grants
         near = [hello for name, hello in member.peers.items() if layout.distance(member.name, name) < FAR]
         if any(hello.grants != grants for hello in near):
@@ -250,13 +215,13 @@ class Candidacy:
 
     def _last_known(self, hello: Hello) -> Txids | None:
         """Return the TXIDs that a node has announced, or else its regular report."""
-        if hello.grants == self._member.state.grants:
+        if hello.grants == self.member.state.grants:
             return hello.positions
         return None if hello.copies is None else _last_txids(parse_positions(hello.copies))
 
     def _is_preferred(self, name: str) -> bool:
         """Return True if that node is the better primary (Layout.prefers), may get the lease, and is not behind."""
-        member = self._member
+        member = self.member
         hello = member.peers.get(name)
         if hello is None or not member.layout.prefers(name, member.name):
             return False
@@ -269,21 +234,21 @@ class Candidacy:
     async def _fetch_from_next(self, timeout: float) -> bool:
         """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
         own = self.positions
-        if self._fetch is None or own is None or self._seconds_free() > 2 * timeout:
+        if own is None or self._seconds_free() > 2 * timeout:
             return False
         ahead = self._find_nodes_ahead(_last_txids(own))
         if not ahead:
             return False
         source = max(ahead, key=lambda name: sum(ahead[name].values()))
         self._fetched_from.add(source)
-        await self._fetch(source, grant=self._member.state.grants, positions=own, txids=ahead[source], timeout=timeout)
+        await self.fetch(source, grant=self.member.state.grants, positions=own, txids=ahead[source], timeout=timeout)
         await self._announce()
         return True
 
     def _find_nodes_ahead(self, own: Txids) -> dict[str, Txids]:
         """Return the TXIDs of each node from which this one could still fetch transactions."""
         ahead = {}
-        for name, hello in self._member.peers.items():
+        for name, hello in self.member.peers.items():
             if name in self._fetched_from:
                 continue
             theirs = self._last_known(hello) or {}
@@ -296,8 +261,8 @@ class Candidacy:
 
         LiteFS may still be applying the last transactions, so check again for a moment.
         """
-        if await asyncio.to_thread(self._is_incomplete):
-            self._member.tell(lacks_data=True)
+        if await asyncio.to_thread(self.is_incomplete):
+            self.member.tell(lacks_data=True)
             await self._refuse(_INCOMPLETE, has_old_data=False)
             return None
         try:
@@ -311,80 +276,80 @@ class Candidacy:
         while True:
             await self._announce()
             record, reason = self._compare_data()
-            if self._member.state.lease is not None:
+            if self.member.state.lease is not None:
                 return record
             if record is not None:
-                self._member.tell(lacks_data=False)
-                return record.with_complete(self._copies_of_peers()).in_term(self._member.term)
+                self.member.tell(lacks_data=False)
+                return record.with_complete(self._copies_of_peers()).in_term(self.member.term)
             if now() > until:
                 break
             # Respond promptly: the new primary cannot acknowledge writes until a replica connects.
             await self.wait_for_change(RETRY)
-            if self._member.state.lease is not None:
+            if self.member.state.lease is not None:
                 return None
         if reason:
-            is_known = not self._member.reports.missing_members
-            self._member.tell(lacks_data=is_known)
-            await self._refuse(reason, has_old_data=not is_known or not self._find_hopeful(self._member.in_sync))
+            is_known = not self.member.reports.missing_members
+            self.member.tell(lacks_data=is_known)
+            await self._refuse(reason, has_old_data=not is_known or not self._find_hopeful(self.member.in_sync))
         return None
 
     def _copies_of_peers(self) -> dict[str, Positions]:
         """Return the last reported positions of the other nodes that can become the primary."""
         copies: dict[str, Positions] = {}
-        for name, hello in self._member.peers.items():
-            if hello.copies is not None and self._member.may_get_lease(name):
+        for name, hello in self.member.peers.items():
+            if hello.copies is not None and self.member.may_get_lease(name):
                 copies[name] = parse_positions(hello.copies)
         return copies
 
     async def _apply_spool(self) -> None:
         """Let LiteFS apply what this node has confirmed, if that can make it the primary. Raise as `replay` does."""
-        record = self._member.in_sync
-        if self._receipts is None:
+        record = self.member.in_sync
+        if self.receipts is None:
             return
-        if self._member.name in record.receivers:
-            target = self._receipts.received.positions
+        if self.member.name in record.receivers:
+            target = self.receipts.received.positions
         elif record.final is not None:
             # The spool may have transactions of an earlier primary beyond the final positions.
             target = parse_positions(record.final)
         else:
             return
         while True:
-            await self.read_positions()
+            await self.update_positions()
             applied = self.positions
             if applied is None or has_reached(applied, target):
                 return
-            has_replayed = await asyncio.to_thread(self._replay, applied, target)
+            has_replayed = await asyncio.to_thread(self.replay, applied, target)
             if not has_replayed:
                 break
-        if target is self._receipts.received.positions:
-            await self._receipts.review(applied)
+        # Review only the receipt that this replay was for: a confirmation since then has replaced the object.
+        if target is self.receipts.received.positions:
+            await self.receipts.review(applied)
 
-    def _compare_data(self) -> tuple[InSync | None, str]:
-        """Return the record that allows this node to become the primary, or why there is none.
-
-        The reason is "" if LiteFS does not answer, or if this node is stopping after the primary has stopped.
-        """
-        name = self._member.name
-        record = self._member.in_sync
-        if record.nodes == self._member.member_list.names == (name,):
+    def _compare_data(self) -> _Verdict:
+        """Decide if this node's data allows it to become the primary."""
+        name = self.member.name
+        record = self.member.in_sync
+        if record.nodes == self.member.member_list.names == (name,):
             # No other node can have newer data, even if this disk was restored from an older copy.
-            return InSync(version=record.version + 1, nodes=record.nodes), ""
-        if record.final is not None and self._is_stopping():
+            return _Verdict(InSync(version=record.version + 1, nodes=record.nodes))
+        if record.final is not None and self.is_stopping():
             # If all nodes are stopping, this one's commits might reach no other (DESIGN.md, "All nodes stop").
-            return None, ""
-        if missing := self._member.reports.missing_members:
-            return None, refusal_without_record(missing)
-        if record.allows(name, self.positions, self._received):
-            return record, ""
+            return _Verdict()
+        if missing := self.member.reports.missing_members:
+            return _Verdict(reason=refusal_without_record(missing))
+        received = self.receipts.received if self.receipts else None
+        if record.allows(name, self.positions, received):
+            return _Verdict(record)
         if self.positions is None:
-            return None, ""
-        return None, record.refusal(name, self._member.peers, self._find_hopeful(record), self._received)
+            # LiteFS does not answer, so nothing is known to be wrong with the data.
+            return _Verdict()
+        return _Verdict(reason=record.refusal(name, self.member.peers, self._find_hopeful(record), received))
 
     async def _refuse(self, reason: str, *, has_old_data: bool) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
             await self.wait_for_change(ANSWER)
-        refusal = Refusal(reason, self._member.state.grants, has_old_data)
+        refusal = Refusal(reason, self.member.state.grants, has_old_data)
         if refusal != self._refusal:
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)
@@ -400,17 +365,16 @@ def _last_txids(applied: Positions, received: Positions | None = None) -> dict[s
     return txids
 
 
-def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:
+def should_wait(mine: Txids, peers: Collection[Hello], grants: int) -> bool:
     """Return True if another node should win, or if a connected node has not yet announced its positions.
 
     `grants` is State.grants: positions of an earlier grant are outdated. Correctness does not depend on this.
     """
-    peers = list(peers)
     if any(peer.grants != grants for peer in peers):
         return True
     known = [peer.positions for peer in peers if peer.positions is not None]
-    best = [one for one in known if not any(is_behind(one, other) for other in (*known, mine))]
-    return any(is_behind(mine, one) for one in best)
+    best = [txids for txids in known if not any(is_behind(txids, other) for other in (*known, mine))]
+    return any(is_behind(mine, txids) for txids in best)
 
 
 async def accept_data_loss(member: LocalMember, node: str) -> ChangeResult:

@@ -65,36 +65,19 @@ class LocalLease:
     deadline: float
 
 
+@dataclass(eq=False)
 class LeaseService:
-    """Used in the event loop. Sessions are LiteFS's (consul_api.py).
+    """Carries out LiteFS's requests (consul_api.py) with Raft's commands. Used in the event loop."""
 
-    - `read_last`: returns the positions at which LiteFS has stopped; may raise OSError
-    - `read_confirmed`: returns the positions that all standbys have confirmed; None without SYNCHRONOUS_MODE
-    - `store_start`: stores State.grants and the positions before this node becomes the primary; may raise OSError
-    - `publish_deadline`: called with the new deadline before LiteFS gets the lease, and with 0.0 once it is lost
-    - `cut_replication`: called with the last holder when the holder changes
+    member: LocalMember
+    candidacy: Candidacy
+    read_last: Callable[[], Positions]  # at which LiteFS has stopped. Blocks, and may raise OSError.
+    read_confirmed: Callable[[], Positions | None]  # by all standbys; None without SYNCHRONOUS_MODE
+    store_start: Callable[[int, Positions], None]  # gets State.grants and this node's positions. Blocks like read_last.
+    publish_deadline: Callable[[float], None]  # called before LiteFS gets the lease, and with 0.0 once it is lost
+    cut_replication: Callable[[str], None]  # called with the last holder when the holder changes
 
-    `read_last` and `store_start` are called in a thread.
-    """
-
-    def __init__(
-        self,
-        member: LocalMember,
-        candidacy: Candidacy,
-        *,
-        read_last: Callable[[], Positions],
-        read_confirmed: Callable[[], Positions | None],
-        store_start: Callable[[int, Positions], None],
-        publish_deadline: Callable[[float], None],
-        cut_replication: Callable[[str], None],
-    ) -> None:
-        self._member = member
-        self._candidacy = candidacy
-        self._read_last = read_last
-        self._read_confirmed = read_confirmed
-        self._store_start = store_start
-        self._publish_deadline = publish_deadline
-        self._cut_replication = cut_replication
+    def __post_init__(self) -> None:
         self._local_lease: LocalLease | None = None
         self._holder: tuple[str, int] | None = None  # node and grant at the last call of `on_change`
         self._has_caught_up = False
@@ -109,27 +92,27 @@ class LeaseService:
     def local_lease(self) -> LocalLease | None:
         """The lease of this node; None if it does not hold the lease."""
         lease = self._local_lease
-        return lease if lease and self._member.state.holds(lease.session, lease.grant) else None
+        return lease if lease and self.member.state.holds(lease.session, lease.grant) else None
 
     def on_change(self) -> None:
         """Call this in the event loop after each change of the replicated state or the peers."""
-        self._candidacy.on_change()
-        lease = self._member.state.lease
+        self.candidacy.on_change()
+        lease = self.member.state.lease
         holder = None if lease is None else (lease.node, lease.grant)
         if holder != self._holder:
             if self._holder is not None:
                 last_node, _ = self._holder
-                self._cut_replication(last_node)
+                self.cut_replication(last_node)
             self._holder = holder
         if self._local_lease is not None and self.local_lease is None:
             self._local_lease = None
-            self._publish_deadline(0.0)
+            self.publish_deadline(0.0)
         if lease is None:
             return
-        if lease.node != self._member.name:
+        if lease.node != self.member.name:
             # Until the state is current, the deadline of the previous lease process may still be valid.
             if self._has_caught_up:
-                self._publish_deadline(0.0)
+                self.publish_deadline(0.0)
         elif lease.session in self._ended and self._local_lease is None:
             # The acquire was committed after LiteFS had been refused. (A lease that LiteFS has held is released by
             # LiteFS itself, which may acknowledge writes until then.)
@@ -143,7 +126,7 @@ class LeaseService:
     async def ensure_current(self) -> bool:
         """Return True if the state has been current since the start of this process. Otherwise, try to catch up."""
         if not self._has_caught_up:
-            result = await catch_up(self._member)
+            result = await catch_up(self.member)
             if result is not None:
                 self._has_caught_up = True
                 self.on_change()
@@ -153,14 +136,14 @@ class LeaseService:
 
     def read_cluster_id(self) -> str:
         """Return LiteFS's cluster id, or "". Until LiteFS has read the current one, it does not get the lease."""
-        self._cluster_id = self._member.cluster_id
+        self._cluster_id = self.member.cluster_id
         return self._cluster_id
 
     async def write_cluster_id(self, cluster_id: str) -> bool:
         """Retry until the result is known: LiteFS stores its id only then, and cannot become the primary without it."""
         until = now() + 2 * ANSWER
         while now() < until:
-            result = await propose(self._member, SetClusterId(cluster_id=cluster_id), now() + ANSWER)
+            result = await propose(self.member, SetClusterId(cluster_id=cluster_id), now() + ANSWER)
             if result is not None:
                 return result.is_done
             await asyncio.sleep(RETRY)
@@ -170,7 +153,7 @@ class LeaseService:
 
     async def acquire(self, session: str, value: str) -> Outcome:
         """Acquire the free lease, or take it over from the node that hands it to this one in the same session."""
-        member = self._member
+        member = self.member
         if not member.is_member:
             return Outcome.REFUSED
         await wait_for_leader(member)
@@ -182,21 +165,21 @@ class LeaseService:
     async def _take_over(self, lease: HeldLease, value: str) -> Outcome:
         # This node may have held the lease in this session before.
         self._ended.pop(lease.session, None)
-        await self._candidacy.read_positions()
+        await self.candidacy.update_positions()
         command = TakeOver(
             session=lease.session,
-            node=self._member.name,
+            node=self.member.name,
             value=value,
-            ttl=self._member.times.ttl,
+            ttl=self.member.times.ttl,
             grant=lease.grant,
-            positions=format_positions(self._candidacy.positions or {}),
-            in_sync=self._member.in_sync,
+            positions=format_positions(self.candidacy.positions or {}),
+            in_sync=self.member.in_sync,
         )
         return await self._get_lease(command)
 
     async def _acquire_free_lease(self, session: str, value: str) -> Outcome:
-        member = self._member
-        candidacy = self._candidacy
+        member = self.member
+        candidacy = self.candidacy
         state = member.state
         if state.lease or session in self._ended or self._cluster_id != member.cluster_id:
             return Outcome.REFUSED
@@ -227,7 +210,7 @@ class LeaseService:
 
     @property
     def _confirmation_timeout(self) -> float:
-        return self._member.times.confirmation(self._member.commit_time)
+        return self.member.times.confirmation(self.member.commit_time)
 
     async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
         session = command.session
@@ -235,7 +218,7 @@ class LeaseService:
         proposed = now()
         until = proposed + self._confirmation_timeout
         self._acquiring.add(session)
-        result = await propose_and_confirm(self._member, command, until)
+        result = await propose_and_confirm(self.member, command, until)
         if result is not None and result.is_done:
             is_stored = await self._try_to_store_start(result.state.grants, until)
             if not is_stored:
@@ -249,7 +232,7 @@ class LeaseService:
         if session in self._ended or not result.is_done or result.state.lease is None:
             return Outcome.REFUSED
         grant = result.state.lease.grant
-        self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
+        self._hold(LocalLease(session, grant, proposed + self.member.times.ttl))
         # LiteFS first renews TTL/2 after this answer: too late to confirm that in time if the grant took long.
         self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation_timeout))
         return Outcome.DONE
@@ -257,7 +240,7 @@ class LeaseService:
     async def _try_to_store_start(self, grants: int, until: float) -> bool:
         """Return True if the positions at this start are stored in time (replication/DESIGN.md)."""
         try:
-            await asyncio.to_thread(self._store_start, grants, self._candidacy.positions or {})
+            await asyncio.to_thread(self.store_start, grants, self.candidacy.positions or {})
         except OSError as error:
             logger.error("Refused the lease: cannot store this node's positions: %s", error)
             return False
@@ -267,12 +250,12 @@ class LeaseService:
         self._local_lease = local_lease
         # The lease may have ended since it was confirmed. `on_change` has then cleared the deadline already.
         if self.local_lease is not None:
-            self._member.own_deadline = local_lease.deadline
-            self._publish_deadline(local_lease.deadline)
+            self.member.own_deadline = local_lease.deadline
+            self.publish_deadline(local_lease.deadline)
 
     async def renew(self, session: str) -> Outcome:
         """Renew the lease, unless it is lost."""
-        member = self._member
+        member = self.member
         lease = member.state.lease
         if lease and lease.session == session and lease.node != member.name:
             # This is a handoff. LiteFS continues with an acquire (consul.go, AcquireExisting).
@@ -294,25 +277,25 @@ class LeaseService:
 
     async def _renew_before_deadline(self, lease: LocalLease) -> Outcome:
         """Renew a lease whose deadline is known. Refuse in time for LiteFS to step down if no majority answers."""
-        times = self._member.times
+        times = self.member.times
         outcome = await self._propose_renewal(lease.session, lease.grant, times.renewal_cutoff(lease.deadline))
         if outcome is Outcome.UNKNOWN:
             self._end_for_good(lease.session)
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
             return Outcome.REFUSED
-        if outcome is Outcome.DONE and self._member.commit_time > _SLOW_COMMIT:
+        if outcome is Outcome.DONE and self.member.commit_time > _SLOW_COMMIT:
             asyncio.get_running_loop().call_later(times.ttl / 4, self.renew_now)
         return outcome
 
     def renew_now(self) -> None:
         """Renew this node's lease now, and not only when LiteFS asks. Return at once."""
         if lease := self.local_lease:
-            until = self._member.times.renewal_cutoff(lease.deadline)
+            until = self.member.times.renewal_cutoff(lease.deadline)
             self._tasks.start(self._propose_renewal(lease.session, lease.grant, until))
 
     @property
     def _renewal_timeout(self) -> float:
-        return ANSWER / 2 + 3 * self._member.commit_time
+        return ANSWER / 2 + 3 * self.member.commit_time
 
     async def _propose_renewal(self, session: str, grant: int, until: float) -> Outcome:
         while True:
@@ -320,10 +303,10 @@ class LeaseService:
             if proposed >= until:
                 return Outcome.UNKNOWN
             renewal = Renew(session=session, grant=grant)
-            result = await propose_and_confirm(self._member, renewal, min(until, proposed + self._renewal_timeout))
+            result = await propose_and_confirm(self.member, renewal, min(until, proposed + self._renewal_timeout))
             if result is not None:
                 if result.is_done:
-                    self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
+                    self._hold(LocalLease(session, grant, proposed + self.member.times.ttl))
                 return Outcome.of(result)
             await asyncio.sleep(min(RETRY, max(0.0, until - now())))
 
@@ -333,7 +316,7 @@ class LeaseService:
         Otherwise (it has died, or a renewal was refused) they take over as if the machine had failed: this node may
         not be able to be the primary again.
         """
-        lease = self._member.state.lease
+        lease = self.member.state.lease
         is_orderly = self.local_lease is not None and session not in self._ended
         self._end_for_good(session)
         if lease is None or lease.session != session:
@@ -345,21 +328,21 @@ class LeaseService:
         """Return the record with the positions at which this primary has stopped. It is the last one of the grant."""
         try:
             async with asyncio.timeout(ANSWER / 2):
-                last = await asyncio.to_thread(self._read_last)
+                last = await asyncio.to_thread(self.read_last)
         except (OSError, TimeoutError) as error:
             logger.warning("Cannot read the last positions: %s", error)
             return NO_RECORD
-        record = self._member.in_sync.after_proposals(self.possible_records())
-        stopped = record.stopped(self._member.name, format_positions(last), self._read_confirmed())
+        record = self.member.in_sync.after_proposals(self.possible_records())
+        stopped = record.stopped(self.member.name, format_positions(last), self.read_confirmed())
         # A proposed record may become valid first. The last commits must still wait for the standbys in this one.
         self._proposed_records.append((grant, stopped))
         return stopped
 
     async def _propose_release(self, lease: HeldLease, in_sync: InSync = NO_RECORD) -> Outcome:
-        if lease.node != self._member.name:
+        if lease.node != self.member.name:
             return Outcome.REFUSED
         release = Release(session=lease.session, grant=lease.grant, in_sync=in_sync)
-        outcome = Outcome.of(await propose(self._member, release, now() + ANSWER))
+        outcome = Outcome.of(await propose(self.member, release, now() + ANSWER))
         if outcome is Outcome.UNKNOWN and self._releasing != lease.grant:
             self._releasing = lease.grant
             self._tasks.start(self._release_until_known(release))
@@ -367,8 +350,8 @@ class LeaseService:
 
     async def _release_until_known(self, release: Release) -> None:
         """Propose the release again until the lease is free: LiteFS has left, and does not ask again."""
-        while self._member.state.holds(release.session, release.grant):
-            await propose(self._member, release, now() + ANSWER)
+        while self.member.state.holds(release.session, release.grant):
+            await propose(self.member, release, now() + ANSWER)
             await asyncio.sleep(RETRY)
 
     def _end_for_good(self, session: str) -> None:
@@ -388,7 +371,7 @@ class LeaseService:
             return Outcome.UNKNOWN
         for session in self._acquiring:
             self._end_for_good(session)
-        result = await catch_up(self._member)
+        result = await catch_up(self.member)
         if result is None or now() > until:
             return Outcome.UNKNOWN
         lease = result.state.lease
@@ -406,12 +389,12 @@ class LeaseService:
             return False
         self._proposed_records.append((lease.grant, record))
         update = UpdateInSync(session=lease.session, grant=lease.grant, in_sync=record)
-        until = now() + ANSWER + self._member.commit_time
-        return Outcome.of(await propose(self._member, update, until)) is Outcome.DONE
+        until = now() + ANSWER + self.member.commit_time
+        return Outcome.of(await propose(self.member, update, until)) is Outcome.DONE
 
     def possible_records(self) -> list[InSync]:
         """Return the valid record of the in-sync nodes, and those that may still replace it: some are applied late."""
-        state = self._member.state
+        state = self.member.state
         self._proposed_records = [
             (grant, record)
             for grant, record in self._proposed_records

@@ -39,6 +39,7 @@ from litefs_django._litefs.replication.pending_transactions import PendingTransa
 from litefs_django._litefs.replication.relay import Relay
 from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
+from litefs_django._litefs.synchronous.confirmations import Confirmations
 from litefs_django._litefs.synchronous.receipts import MESSAGE, ReceiptSender
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.synchronous.replay import replay
@@ -92,7 +93,6 @@ class _Services:
     ) -> None:
         self._config = config
         self._options = options
-        self._synchronous_mode = synchronous_mode
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
         self._tasks = BackgroundTasks()
@@ -118,12 +118,15 @@ class _Services:
         self._is_saver_active = False
         # The last grant whose holder has all transactions of this node; -1 while that is unknown.
         self._history = -1
-        self._readers_file = ReadersFile(config.run_path)
-        self._spool = Spool(config.directory)
+        readers_file = ReadersFile(config.run_path)
+        spool = Spool(config.directory)
         self._need = Need.ORDINARY
-        self._receipts = self._make_receipts() if config.litefs_url else None
-        self._own_events = self._make_own_events()
-        self._lock_watch = self._make_lock_watch()
+        # A witness has no LiteFS, and none of these parts.
+        self._receipts: ReceiptSender | None = None
+        self._own_events: OwnEvents | None = None
+        self._lock_watch: LockWatch | None = None
+        if self._litefs is not None:
+            self._make_replica_parts(self._litefs, spool)
         self._relay = self._make_relay()
         self._tunnel = TunnelEntrance(config.run_path, partial(self._relay.spares.take, protocol=TUNNEL))
         connect = partial(self._relay.spares.take, protocol=LAST_TRANSACTIONS)
@@ -134,14 +137,14 @@ class _Services:
             is_incomplete=self._is_incomplete,
             is_stopping=self._node_file.is_stopping,
             receipts=self._receipts,
-            replay=partial(replay, self._spool, litefs_url, self._readers_file),
-            fetch=partial(last_transactions.fetch, connect, litefs_url, self._readers_file, self._saver.last_followed),
+            replay=partial(replay, spool, litefs_url, readers_file),
+            fetch=partial(last_transactions.fetch, connect, litefs_url, readers_file, self._saver.last_followed),
         )
         self._lease = LeaseService(
             self._member,
             candidacy,
             read_last=lambda: last_positions(config.data_path),
-            read_confirmed=lambda: self._standby.confirmed if self._standby else None,
+            read_confirmed=lambda: self._standby.confirmations.confirmed if self._standby else None,
             store_start=self._saver.store_own_start,
             publish_deadline=self._publish_deadline,
             cut_replication=self._relay.cut,
@@ -152,10 +155,10 @@ class _Services:
             self._lease,
             key=config.key,
             relays=self._relay.addresses,
-            may_follow=self._may_follow,
+            may_follow=self._try_to_follow,
         )
         self._pause_guard = PauseGuard(self._member, self._lease)
-        self._standby = self._make_standby() if config.litefs_url else None
+        self._standby = self._make_standby(synchronous_mode) if config.litefs_url else None
         self._in_sync = InSyncTracker(
             self._member,
             config.urls,
@@ -164,7 +167,6 @@ class _Services:
             read_positions=self._read_candidate_positions,
             is_primary=lambda: self._lease.local_lease is not None,
             update=self._lease.update_in_sync,
-            is_synchronous=bool(synchronous_mode),
             reserved=[OWN_START],
             on_report=self._standby.on_change if self._standby else lambda: None,
         )
@@ -187,48 +189,38 @@ class _Services:
             observe=self._receipts.open_connection if self._receipts else None,
         )
 
-    def _make_receipts(self) -> ReceiptSender:
-        incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
-        keeper = Safekeeper(self._spool, self._read_positions, incoming.has_applied, self._saver.followed_grant)
-        return ReceiptSender(self._member, incoming, keeper)
-
-    def _make_own_events(self) -> OwnEvents | None:
-        if self._config.litefs_url is None or self._receipts is None:
-            return None
-        return OwnEvents(self._receipts.incoming, self._config.litefs_url, lambda: self._read_positions() or {})
-
-    def _make_lock_watch(self) -> LockWatch | None:
-        if self._litefs is None or self._receipts is None:
-            return None
+    def _make_replica_parts(self, litefs: LiteFSClient, spool: Spool) -> None:
+        """Create the parts that watch this node's LiteFS, and confirm the transactions that it receives."""
 
         def tell(is_waiting: bool) -> None:
             self._call_in_loop(partial(self._member.tell, waits_for_readers=is_waiting))
 
-        return LockWatch(self._litefs, self._receipts.incoming, self._config.run_path, lambda: self._need, tell)
+        incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
+        keeper = Safekeeper(spool, self._read_positions, incoming.has_applied, self._saver.followed_grant)
+        self._receipts = ReceiptSender(self._member, incoming, keeper)
+        self._own_events = OwnEvents(incoming, litefs.base_url, litefs.positions)
+        self._lock_watch = LockWatch(litefs, incoming, self._config.run_path, lambda: self._need, tell)
 
-    def _make_standby(self) -> Standby | None:
-        """Return None without SYNCHRONOUS_MODE. Then no commit waits."""
+    def _make_standby(self, mode: SynchronousMode) -> Standby | None:
+        """Create the file in which commits look for confirmations. Without SYNCHRONOUS_MODE, return None."""
         file = ReceivedFileWriter(self._config.run_path)
-        if not self._synchronous_mode:
-            file.begin(0)
+        if not mode:
+            file.begin(0)  # no commit waits
             return None
+        others = set(self._config.urls) - {self._config.name}
         standby = Standby(
             self._member,
-            self._config.urls,
-            file,
-            is_strict=self._synchronous_mode == "strict",
-            records=self._lease.possible_records,
+            Confirmations(self._member, others, file, is_strict=mode == "strict", records=self._lease.possible_records),
             update=self._lease.update_in_sync,
             read_positions=self._read_positions,
             # The tracker does not exist yet.
             lag=lambda name: self._in_sync.lag(name),
-            is_stored=self._member.reports.is_stored,
         )
         self._member.connections.handlers[MESSAGE] = standby.on_message
         return standby
 
     async def run(self) -> int:
-        """Return the exit status."""
+        """Run all parts until a signal arrives, or one of them fails. Return the exit status."""
         if self._own_events is not None:
             self._own_events.start()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -264,9 +256,9 @@ class _Services:
         """Run this until the process ends. An error ends the process."""
         stack.callback(self._tasks.start(work).cancel)
 
-    def _call_in_loop(self, callback: Callable[..., object], *arguments: object) -> None:
+    def _call_in_loop(self, callback: Callable[[], object]) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(callback, *arguments)
+            self._loop.call_soon_threadsafe(callback)
 
     def _end(self, error: BaseException | None = None) -> None:
         if self._ended.done():
@@ -364,7 +356,8 @@ class _Services:
         self._is_saver_active = True
         self._saver.on_change(self._member.state)
 
-    def _may_follow(self, holder: str) -> bool:
+    def _try_to_follow(self, holder: str) -> bool:
+        """Return True if LiteFS can replicate from this node now. Otherwise, prepare for that."""
         if self._litefs is None:
             return True
         # If this node is the holder, its lease is about to be released or to expire.

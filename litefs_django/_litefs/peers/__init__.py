@@ -1,0 +1,1 @@
+"""Reaching other nodes: LiteFS's API, the applications, the supervisors, and the certificates for TLS."""

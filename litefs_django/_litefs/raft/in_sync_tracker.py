@@ -7,7 +7,7 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import is_disk_full
@@ -57,50 +57,36 @@ class InSyncFile:
         self.record = record
 
 
+@dataclass(eq=False)
 class InSyncTracker:
-    """Runs on every node. `nodes` are the names of those with data.
+    """Reports this node's positions, and stores the record. On the primary, it also measures the lags of the others.
 
-    `read_positions` returns the positions of a node's databases; None if LiteFS does not answer, and for nodes that
-    cannot become the primary. `update` proposes a record while this node is the primary, and returns True once it is
-    valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes. `reserved` are the names of
-    other files in `directory` that an election writes: they get space for a full disk, too. `on_report` is called
-    after each measurement of the lags, and after this node has stored a record.
+    It adds nodes to the record and removes them, except with SYNCHRONOUS_MODE: then synchronous/standby.py does.
     """
 
-    def __init__(
-        self,
-        member: LocalMember,
-        nodes: Collection[str],
-        *,
-        directory: Path,
-        data_path: Path,
-        read_positions: Callable[[str], Positions | None],
-        is_primary: Callable[[], bool],
-        update: Callable[[InSync], Awaitable[bool]],
-        is_synchronous: bool = False,
-        reserved: Collection[str] = (),
-        on_report: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._member = member
-        self._is_synchronous = is_synchronous
-        self._others = set(nodes) - {member.name}
-        self._data_path = data_path
-        self._file = InSyncFile(directory)
-        self._reserved = [self._file.path, *(directory / name for name in (RAFT_FILE, *reserved))]
-        self._read_positions = read_positions
-        self._own_positions = OwnPositions(data_path, lambda: read_positions(member.name))
-        self._on_report = on_report
-        self._is_primary = is_primary
-        self._update = update
+    member: LocalMember
+    nodes: Collection[str]  # with data
+    directory: Path  # for the record
+    data_path: Path
+    read_positions: Callable[[str], Positions | None]  # None if the node does not answer, or cannot become the primary
+    is_primary: Callable[[], bool]
+    update: Callable[[InSync], Awaitable[bool]]  # proposes a record, and returns True once it is valid
+    reserved: Collection[str] = ()  # other files in `directory` that an election writes, also on a full disk
+    on_report: Callable[[], None] = lambda: None  # called after lags were measured, or a record was stored
+
+    def __post_init__(self) -> None:
+        self._others = set(self.nodes) - {self.member.name}
+        self._file = InSyncFile(self.directory)
+        self._own_positions = OwnPositions(self.data_path, lambda: self.read_positions(self.member.name))
         self._has_changed = asyncio.Event()
         self._watch: FollowerWatch | None = None
         self._updated_at = 0.0
         self._problem = ""
-        member.reports.stored_record = self._file.record
+        self.member.reports.stored_record = self._file.record
 
     def on_change(self) -> None:
         """Call this after each change of the replicated state."""
-        if self._member.state.in_sync.version > self._file.record.version:
+        if self.member.state.in_sync.version > self._file.record.version:
             self._has_changed.set()
 
     async def keep_storing(self) -> None:
@@ -118,21 +104,18 @@ class InSyncTracker:
             self._has_changed.set()
             await asyncio.sleep(next_report - time.monotonic())
 
-    def _check_disk(self) -> None:
-        """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
-        self._member.reports.is_disk_full = is_disk_full(self._data_path)
-        for path in self._reserved:
-            reserve_space(path)
-
     def _inspect_node(self) -> Positions | None:
         """Check the disk, and return this node's positions. Blocks."""
-        self._check_disk()
+        self.member.reports.is_disk_full = is_disk_full(self.data_path)
+        # The space may be missing, because the disk was full before.
+        for name in (NAME, RAFT_FILE, *self.reserved):
+            reserve_space(self.directory / name)
         return self._own_positions.read()
 
     async def _store(self) -> None:
         """Write the record of the replicated state to this node's disk, if it is newer."""
         # Never store one that is only on other nodes' disks: a new disk must not seem to have been there before.
-        record = self._member.state.in_sync
+        record = self.member.state.in_sync
         if record.version > self._file.record.version:
             try:
                 await asyncio.to_thread(self._file.write, record)
@@ -142,25 +125,25 @@ class InSyncTracker:
                 if self._problem != problem:
                     self._problem = problem
                     logger.error("Cannot write %s: %s", self._file.path, problem)
-            self._member.reports.stored_record = self._file.record
+            self.member.reports.stored_record = self._file.record
             # The primary's commits may be waiting for this.
-            self._member.send_hello_soon()
-            self._on_report()
+            self.member.send_hello_soon()
+            self.on_report()
 
     async def _report(self) -> None:
         """Update this node's report. On the primary, also measure the lags and update the record."""
         own = await asyncio.to_thread(self._inspect_node)
         if own is not None:
-            self._member.reports.copies = format_positions(own)
-        if own is None or not self._is_primary():
+            self.member.reports.copies = format_positions(own)
+        if own is None or not self.is_primary():
             # LiteFS may be busy. After a gap in the observations, all nodes would seem to lag.
             self._watch = None
             return
         now = time.monotonic()
-        watch = self._watch or FollowerWatch(self._data_path, now)
+        watch = self._watch or FollowerWatch(self.data_path, now)
         reports = {
             name: parse_positions(hello.copies)
-            for name, hello in self._member.peers.items()
+            for name, hello in self.member.peers.items()
             if name in self._others and hello.copies is not None
         }
         # Only positions that differ make `observe` read files.
@@ -169,10 +152,10 @@ class InSyncTracker:
         else:
             await asyncio.to_thread(watch.observe, own, reports, now)
         self._watch = watch
-        self._on_report()
+        self.on_report()
         if waiting := self._lagging_candidates(watch):
             await asyncio.to_thread(self._ask_candidates, watch, waiting)
-            self._on_report()
+            self.on_report()
         await self._update_record(watch)
 
     def lag(self, name: str) -> float:
@@ -182,13 +165,13 @@ class InSyncTracker:
     @property
     def _other_members(self) -> set[str]:
         """The other nodes that could become the primary."""
-        return {name for name in self._others if self._member.may_get_lease(name)}
+        return {name for name in self._others if self.member.may_get_lease(name)}
 
     def _lagging_candidates(self, watch: FollowerWatch) -> set[str]:
         """Return the nodes that could enter the set, but have not reported this node's positions."""
-        record = self._member.in_sync
-        candidates = self._other_members.intersection(self._member.peers).difference(record.nodes)
-        if self._is_synchronous:
+        record = self.member.in_sync
+        candidates = self._other_members.intersection(self.member.peers).difference(record.nodes)
+        if self.member.is_synchronous:
             # Most replicas are never in `nodes`, and their reports show that they follow.
             behind = record.out_of_sync_since
             candidates = {name for name in candidates if name in behind or watch.lag(name) > _REPORTED_LAG}
@@ -196,7 +179,7 @@ class InSyncTracker:
 
     def _ask_candidates(self, watch: FollowerWatch, waiting: set[str]) -> None:
         """Wait for a moment until these nodes have everything that this node has now."""
-        own = self._read_positions(self._member.name)
+        own = self.read_positions(self.member.name)
         if own is None:
             return
         reports = {}
@@ -204,38 +187,38 @@ class InSyncTracker:
         while waiting and time.monotonic() < until:
             time.sleep(_PAUSE)
             for name in list(waiting):
-                copies = self._read_positions(name)
+                copies = self.read_positions(name)
                 if copies is not None and has_reached(copies, own):
                     waiting.remove(name)
                     reports[name] = copies
         watch.observe(own, reports, time.monotonic())
 
     async def _update_record(self, watch: FollowerWatch) -> None:
-        old = self._member.in_sync
+        """Propose a record with the nodes that follow this primary now, if that is due."""
+        member = self.member
+        old = member.in_sync
         now = time.time()
-        settled = parse_positions(old.settled)
         members = self._other_members
         followers = {name for name in members if self._is_in_sync(watch, name, old)}
-        connected = members.intersection(self._member.peers)
+        connected = members.intersection(member.peers)
         if not old.nodes:
             # Until there is a record, every node may become the primary. The first one waits for the connected nodes.
             awaits_followers = len(followers) < len(connected) and watch.age < MAX_LAG
-            if self._is_synchronous or awaits_followers:
+            if member.is_synchronous or awaits_followers:
                 return
-        nodes = set(old.nodes) if self._is_synchronous else {self._member.name, *followers}
-        common = watch.common(nodes - {self._member.name}, settled)
+        new = old
+        if not member.is_synchronous:
+            new = replace(old, nodes=tuple(sorted({member.name, *followers})), receivers={}, alone_since=0.0)
+        common = watch.common(set(new.nodes) - {member.name}, parse_positions(old.settled))
         new = replace(
-            old,
-            nodes=tuple(sorted(nodes)),
+            new,
             settled=format_positions(common),
             out_of_sync_since={name: old.out_of_sync_since.get(name, now) for name in members - followers},
-            stored_by=self._member.reports.find_storing(old),
-            receivers=old.receivers if self._is_synchronous else {},
-            alone_since=old.alone_since if self._is_synchronous else 0.0,
+            stored_by=member.reports.find_storing(old),
         )
         if not self._is_update_due(old, new):
             return
-        if await self._update(replace(new, version=old.version + 1)):
+        if await self.update(replace(new, version=old.version + 1)):
             self._updated_at = time.monotonic()
             for name in sorted(set(old.nodes) ^ set(new.nodes)):
                 logger.info("%s is %s", name, "in sync" if name in new.nodes else "no longer in sync", extra=AS_EVENT)
@@ -246,9 +229,9 @@ class InSyncTracker:
         return new != old and time.monotonic() >= self._updated_at + SETTLE_INTERVAL
 
     def _is_in_sync(self, watch: FollowerWatch, name: str, record: InSync) -> bool:
-        was_in_sync = name in record.nodes or (self._is_synchronous and name not in record.out_of_sync_since)
+        was_in_sync = name in record.nodes or (self.member.is_synchronous and name not in record.out_of_sync_since)
         if not was_in_sync:
             return watch.is_current(name)
         # A node that is away remains in sync until the first write without it.
-        max_lag = MAX_LAG if name in self._member.peers else 0.0
+        max_lag = MAX_LAG if name in self.member.peers else 0.0
         return watch.lag(name) <= max_lag

@@ -49,11 +49,9 @@ class LeaderPlacement:
             self._renewed_at = steady_time()
 
     def step(self) -> None:
-        if self._adapt_throttle.is_due():
-            self._adapt_throttle.record_attempt()
+        if self._adapt_throttle.take_turn():
             self._adapt_to_distances()
-        if self.is_leaving and self._raft.is_leader and self._leave_throttle.is_due():
-            self._leave_throttle.record_attempt()
+        if self.is_leaving and self._raft.is_leader and self._leave_throttle.take_turn():
             self._raft.hand_over(self.next_leader)
 
     def _adapt_to_distances(self) -> None:
@@ -82,8 +80,7 @@ class LeaderPlacement:
     def _hand_over_between_renewals(self, name: str, *, is_lease_held: bool) -> None:
         """Hand over unless a renewal may be on its way: a change of leader could lose it."""
         since_renewal = steady_time() - self._renewed_at
-        if self._member.times.is_quiet(since_renewal, is_held=is_lease_held) and self._move_throttle.is_due():
-            self._move_throttle.record_attempt()
+        if self._member.times.is_quiet(since_renewal, is_held=is_lease_held) and self._move_throttle.take_turn():
             self._raft.hand_over(name)
 
     def _connected_primary(self) -> str | None:

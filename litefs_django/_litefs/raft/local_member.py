@@ -30,16 +30,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from pathlib import Path
 from time import monotonic
-from typing import NamedTuple, Unpack
+from typing import Unpack
 
 from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
-from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.data_reports import DataReports
 from litefs_django._litefs.raft.leader_placement import LeaderPlacement
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.distances import DistanceMeter
-from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello, HelloTimes, Notices
+from litefs_django._litefs.raft.links.hello import Hello, HelloTimes, Notices
 from litefs_django._litefs.raft.membership import Membership
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
 from litefs_django._litefs.raft.raft_file import RaftFile
@@ -66,14 +65,6 @@ def now() -> float:
     early, so their timers use `steady_time`, which ignores jumps. Round trips are measured with `monotonic`.
     """
     return boottime_ns() / 1e9
-
-
-class _Announcement(NamedTuple):
-    """The arguments of `announce`, in one object so that a step in another thread cannot read half of them."""
-
-    txids: Txids | None = None
-    grants: int = NOT_ANNOUNCED
-    is_allowed: bool = False
 
 
 class LocalMember:
@@ -116,9 +107,8 @@ class LocalMember:
 
         # Values for this node's hello.
         self.own_deadline = 0.0  # the end of this node's last lease, by `now`; set by LeaseService
-        self._is_synchronous = is_synchronous
+        self.is_synchronous = is_synchronous
         self._priority = priority
-        self._announcement = _Announcement()
         self._notices: Notices = {}
         self._distances = DistanceMeter(name)
 
@@ -239,17 +229,6 @@ class LocalMember:
         self._raft.propose(command, on_result)
         self.step_soon()
 
-    def announce(self, txids: Txids | None, grants: int, *, is_allowed: bool = False) -> None:
-        """Tell the peers how much data this node has, so that the most advanced node takes the free lease.
-
-        `txids` are the numbers of each database's last transaction. `grants` is how often the lease had been granted
-        when they were read, so peers can tell if they are outdated. `is_allowed` is True if this node may take it.
-        """
-        announcement = _Announcement(txids, grants, is_allowed)
-        if announcement != self._announcement:
-            self._announcement = announcement
-            self.send_hello_soon()
-
     def tell(self, **fields: Unpack[Notices]) -> None:
         """Set fields of this node's hello, and send it if they have changed. Call this only in the event loop."""
         notices: Notices = {**self._notices, **fields}
@@ -364,15 +343,13 @@ class LocalMember:
     def _restore_cluster_id(self) -> None:
         """Put the stored id back into a state that has lost it."""
         stored_id = self._file.record.cluster_id
-        if stored_id and not self.state.cluster_id and self._cluster_id_throttle.is_due():
-            self._cluster_id_throttle.record_attempt()
+        if stored_id and not self.state.cluster_id and self._cluster_id_throttle.take_turn():
             self.propose(SetClusterId(cluster_id=stored_id))
 
     # Hellos. The transport calls these methods within or between steps (MemberCallbacks).
 
     def hello(self) -> Hello:
         """Return the hello that this node sends now. Hello describes the fields."""
-        announcement = self._announcement
         sent = monotonic()
         return Hello(
             nodes=sorted(self.nodes),
@@ -382,14 +359,11 @@ class LocalMember:
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
             is_voting=self.is_voting,
-            positions=announcement.txids,
-            grants=announcement.grants,
-            is_allowed=announcement.is_allowed,
             in_sync=self.reports.stored_record,
             # The primary chooses its standby, the replica that confirms each write, among the nodes with `copies`.
             copies=None if self.reports.declines_standby_role else self.reports.copies,
             is_disk_full=self.reports.is_disk_full,
-            is_synchronous=self._is_synchronous,
+            is_synchronous=self.is_synchronous,
             lease_left=max(0.0, self.own_deadline - now()),
             priority=self._priority,
             distances=self._distances.measured,
@@ -431,7 +405,7 @@ class LocalMember:
     def on_refused(self, hello: Hello) -> None:
         """Process the hello of a node that must not connect.
 
-        If that node was recovered with --bootstrap while this one has continued with the old members, there are two
+        If that node was restarted with --bootstrap while this one has continued with the old members, there are two
         clusters. This side then stops voting, so that there is no second primary.
         """
         if hello.cluster_id == self.cluster_id and self.member_list.has_ignored_fork(hello.member_list):

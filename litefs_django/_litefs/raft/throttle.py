@@ -14,8 +14,10 @@ class Throttle:
         self._interval = interval
         self._next_attempt = 0.0
 
-    def is_due(self) -> bool:
-        return monotonic() >= self._next_attempt
-
-    def record_attempt(self) -> None:
-        self._next_attempt = monotonic() + self._interval
+    def take_turn(self) -> bool:
+        """Count an attempt, and return True. Return False instead if the last one was too recent."""
+        now = monotonic()
+        if now < self._next_attempt:
+            return False
+        self._next_attempt = now + self._interval
+        return True

@@ -1,0 +1,1 @@
+"""The relay between the nodes' LiteFS, and unreplicated transactions. See DESIGN.md."""

@@ -1,4 +1,4 @@
-"""Connections of the relay."""
+"""Opens and closes the connections of the relay, as asyncio's streams."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from litefs_django._litefs.peers.identity import peer_name
 from litefs_django._litefs.system import host_names
@@ -18,6 +18,8 @@ CHUNK = 256 << 10
 
 
 class Connection(NamedTuple):
+    """Both directions of a connection. A `with` block cuts it at the end."""
+
     reader: Reader
     writer: asyncio.StreamWriter
 
@@ -33,7 +35,26 @@ class Connection(NamedTuple):
         return protocol
 
     def cut(self) -> None:
+        """End the connection at once, and drop the data that has not been sent."""
         self.writer.transport.abort()
+
+    async def finish(self) -> None:
+        """End the connection once all data has been sent."""
+        # After a second close(), abort() does nothing or fails.
+        if not self.writer.is_closing():
+            self.writer.close()
+        await self.writer.wait_closed()
+
+    async def discard_rest(self) -> None:
+        """Wait until the other side closes. With unread data, the kernel would drop what that side has not read yet."""
+        while await self.reader.read(CHUNK):
+            pass
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.cut()
 
 
 class _Buffer(threading.local):

@@ -122,8 +122,9 @@ async def fetch(
 
 
 async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str, list[bytes]]:
+    """Return the files by database. Each follows a line with its database and size, and an empty line ends them."""
     files = defaultdict(list)
-    try:
+    with peer:
         peer.writer.write(json.dumps(request).encode() + b"\n")
         while True:
             line = await peer.reader.readuntil(b"\n")
@@ -131,8 +132,6 @@ async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str
                 break
             database, size = json.loads(line)
             files[database].append(await peer.reader.readexactly(size))
-    finally:
-        peer.cut()
     return files
 
 

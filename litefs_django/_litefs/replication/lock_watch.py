@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
@@ -35,33 +36,25 @@ class Need(Enum):
     URGENT = auto()  # the cluster's writes wait for it
 
 
+@dataclass(eq=False)
 class LockWatch:
-    """Runs a thread. Call `wake` when the result of `find_need` has changed.
+    """A thread that records LiteFS's waits in `pending`. Call `wake` when the result of `find_need` has changed."""
 
-    `find_need` may block. `on_result` gets True while LiteFS is known to wait for readers. Both run in the thread.
-    """
+    litefs: LiteFSClient
+    pending: PendingTransactions
+    run_path: Path
+    find_need: Callable[[], Need]  # runs in the thread, and may block
+    on_result: Callable[[bool], None] = lambda is_waiting: None  # gets True while LiteFS waits; runs in the thread
 
-    def __init__(
-        self,
-        litefs: LiteFSClient,
-        pending: PendingTransactions,
-        run_path: Path,
-        find_need: Callable[[], Need],
-        on_result: Callable[[bool], None] = lambda is_waiting: None,
-    ) -> None:
-        self._litefs = litefs
-        self._pending = pending
-        self._run_path = run_path
-        self._find_need = find_need
-        self._on_result = on_result
+    def __post_init__(self) -> None:
         self._woken_at = 0.0
         self._waited_at = -math.inf
         self._applied_count = 0
         self._loop = Loop("lock-watch", self._check, _SHORTEST)
 
     def start(self) -> None:
-        self._pending.on_change = self.wake
-        self._pending.on_wait = self._wake_if_idle
+        self.pending.on_change = self.wake
+        self.pending.on_wait = self._wake_if_idle
         self._woken_at = time.monotonic()
         self._loop.start()
 
@@ -76,23 +69,23 @@ class LockWatch:
     def _check(self) -> None:
         # After an error, the next check must not wait for an event.
         self._loop.interval = _LONGEST
-        need = self._find_need()
+        need = self.find_need()
         # Open the file each time, because the supervisor replaces one that was removed.
-        readers_file = ReadersFile(self._run_path)
+        readers_file = ReadersFile(self.run_path)
         readers_file.set_urgent(need is Need.URGENT)
-        is_watching = need is Need.URGENT or self._pending.is_between_primaries
+        is_watching = need is Need.URGENT or self.pending.is_between_primaries
         if is_watching:
-            is_waiting = need is not Need.NONE and _ask(self._litefs.waits_for_readers)
+            is_waiting = need is not Need.NONE and _ask(self.litefs.waits_for_readers)
         else:
-            is_watching = self._pending.may_miss_wait
+            is_watching = self.pending.may_miss_wait
             # Other waits do not count: LiteFS may just have failed to reach a dead primary.
-            is_waiting = is_watching and _ask(self._litefs.waits_to_apply)
-        self._pending.set_blocked(is_waiting)
+            is_waiting = is_watching and _ask(self.litefs.waits_to_apply)
+        self.pending.set_blocked(is_waiting)
         if is_waiting:
             self._waited_at = time.monotonic()
-        self._on_result(is_watching and time.monotonic() < self._waited_at + _AFTERMATH)
+        self.on_result(is_watching and time.monotonic() < self._waited_at + _AFTERMATH)
         if is_watching:
-            # A node can be without a primary for hours.
+            # Ask less and less often: a node can be without a primary for hours.
             elapsed = time.monotonic() - self._woken_at
             slowing = 100 if is_waiting else 10
             self._loop.interval = min(max(_SHORTEST, elapsed / slowing), _LONGEST)
@@ -101,14 +94,14 @@ class LockWatch:
 
     def _watch_transactions(self, readers_file: ReadersFile) -> None:
         """Skip the long pause of reads while LiteFS applies one large transaction, or hangs."""
-        has_applied = self._pending.applied_count != self._applied_count
-        self._applied_count = self._pending.applied_count
+        has_applied = self.pending.applied_count != self._applied_count
+        self._applied_count = self.pending.applied_count
         # From here on, a new wait wakes this thread.
         self._loop.interval = _IDLE
-        waited = self._pending.seconds_waited()
+        waited = self.pending.seconds_waited()
         if has_applied or waited:
             self._loop.interval = _WITH_TRANSACTIONS
-        if waited > _WITH_TRANSACTIONS and not has_applied and not _ask(self._litefs.waits_for_readers):
+        if waited > _WITH_TRANSACTIONS and not has_applied and not _ask(self.litefs.waits_for_readers):
             readers_file.report_futile_pause(_WITH_TRANSACTIONS)
 
 

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from litefs_django._litefs.databases.positions import Position, Positions, RecentPositions
 from litefs_django._litefs.system.node_file import NOT_WAITING, boottime_ns
 
-# The wait begins again, and with it the readers' pauses:
+# Readers pause by the age of the wait (DESIGN.md, "Readers make room"). That age begins again:
 _MAX_WAIT_NS = 10_000_000_000  # after this time, with the next transaction that arrives
 _BACKLOG_NS = 3_000_000_000  # after this time, with the next one that LiteFS applies
 _STEADY_NS = 800_000_000  # after this time, if LiteFS applies one that has arrived within _PROMPT_NS

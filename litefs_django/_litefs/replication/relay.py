@@ -1,7 +1,7 @@
 """Connects the LiteFS of two nodes with mutual TLS. LiteFS's own API has no authentication, so it listens on loopback.
 
 There is a loopback address for each other node. A connection to it is forwarded to that node's LiteFS while the
-node holds the lease. Other nodes may also send requests to this node's LiteFS (`API_REQUESTS`) and supervisor
+node holds the lease. Other nodes may also send requests to this node's LiteFS (local_litefs.py) and supervisor
 (`CONTROL_REQUESTS`). DESIGN.md has the invariants.
 """
 
@@ -13,6 +13,8 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +23,6 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.applications import set_tcp_options
 from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RAFT, REPLICATION, SPARE, Identity
 from litefs_django._litefs.replication.connection import (
-    CHUNK,
     Connection,
     accept,
     connect_by_name,
@@ -53,10 +54,6 @@ _FIRST_MESSAGE = 512
 # A fatal TLS alert, "access denied" (RFC 8446, 6).
 _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 
-# Requests that LiteFS answers on any node. Only GET /info can be followed by another one on its connection.
-API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
-# Seconds that such a connection waits for the next request.
-_API_IDLE = 10.0
 # Requests to another node's supervisor.
 CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
 
@@ -68,60 +65,41 @@ _RETRY = 0.1
 
 # Called with an accepted connection and the address of its client.
 _Serve = Callable[[socket.socket, str], Coroutine[Any, Any, None]]
-# Called with a node's name and a connection for Raft's messages. Returns when the connection has ended.
-ServeRaft = Callable[[str, Reader, asyncio.StreamWriter], Awaitable[None]]
 
 
+@dataclass(eq=False)
 class Relay:
-    """One node's relay. Use it in one event loop.
+    """One node's relay. Use it in one event loop."""
 
-    - `identity`: this node's certificates
-    - `nodes`: the addresses of all relays by name ("host:port", IPv6 without brackets)
-    - `litefs`: host and port of this node's LiteFS; `control`: the control socket of its supervisor
-    - `holds`: returns True if the node holds the lease
-    - `serve_raft`: serves another node's connection for Raft's messages
-    - `services`: by protocol, further functions that serve another node's connection
-    - `observe`: called for each connection to another node's LiteFS
-    - `silence`: seconds without a response after which a stream is cut
-    """
+    identity: Identity  # this node's certificates
+    nodes: Mapping[str, str]  # the address of each node's relay: "host:port", IPv6 without brackets
+    litefs: tuple[str, int]  # the host and the port of this node's LiteFS
+    control: Path  # the control socket of its supervisor
+    holds: Callable[[str], bool]  # returns True if the node holds the lease
+    serve_raft: Callable[[str, Reader, asyncio.StreamWriter], Awaitable[None]]  # serves a node's connection to its end
+    services: Mapping[str, Callable[[Connection], Awaitable[None]]] = field(default_factory=dict)  # further protocols
+    observe: Callable[[], ConnectionObserver] | None = None  # called for each connection to another node's LiteFS
+    silence: float = SILENCE
 
-    def __init__(
-        self,
-        identity: Identity,
-        nodes: Mapping[str, str],
-        *,
-        litefs: tuple[str, int],
-        control: Path,
-        holds: Callable[[str], bool],
-        serve_raft: ServeRaft,
-        services: Mapping[str, Callable[[Connection], Awaitable[None]]] | None = None,
-        observe: Callable[[], ConnectionObserver] | None = None,
-        silence: float = SILENCE,
-    ) -> None:
+    def __post_init__(self) -> None:
         self.addresses: dict[str, tuple[str, int]] = {}  # for this node's LiteFS, by node; set by `start`
         self.spares = SpareConnections(self._dial_spare)
-        self._name = identity.name
-        self._nodes = dict(nodes)
-        self._identity = identity
-        self._listening = identity.server_context()
-        self._connecting = {protocol: identity.client_context(protocol) for protocol in (REPLICATION, RAFT, SPARE)}
-        self._litefs = LocalLiteFS(litefs, silence)
-        self._control = control
-        self._holds = holds
-        self._serve_raft = serve_raft
-        self._services = {API: self._serve_api, CONTROL: self._serve_control, **(services or {})}
-        self._observe = observe
-        self._silence = silence
+        self._name = self.identity.name
+        self._endpoints = {node: _host_and_port(address) for node, address in self.nodes.items()}
+        self._listening = self.identity.server_context()
+        self._connecting = {name: self.identity.client_context(name) for name in (REPLICATION, RAFT, SPARE)}
+        self._litefs = LocalLiteFS(self.litefs, self.silence)
+        self._services = {API: self._litefs.serve_api, CONTROL: self._serve_control, **self.services}
         self._listeners: list[socket.socket] = []
         self._tasks = BackgroundTasks()
-        self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in nodes}
+        self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in self.nodes}
         self._followers: dict[str | None, asyncio.Task[None]] = {}  # the last stream of each node to this one
         self._unverified: dict[asyncio.Task[None], None] = {}  # the oldest first
         self._next_warnings: dict[str, float] = {}
 
     async def start(self) -> None:
         """Start to listen. Raise SupervisorError if that is impossible."""
-        host, port = _host_and_port(self._nodes[self._name])
+        host, port = self._endpoints[self._name]
         try:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
             family, _, _, _, address = found[0]
@@ -132,9 +110,9 @@ class Relay:
                 f"Cannot listen on {host} port {port} ({error.strerror}): "
                 "RELAY_PORT is in use, or ADDRESS is not an address of this machine."
             ) from error
-        hosts = [_host_and_port(relay)[0] for relay in self._nodes.values()]
+        hosts = [host for host, _ in self._endpoints.values()]
         await asyncio.to_thread(host_names.resolve_in_advance, hosts)
-        for node in self._nodes.keys() - {self._name}:
+        for node in self.nodes.keys() - {self._name}:
             listener = loopback.listen()
             self.addresses[node] = listener.getsockname()
             self._listen(listener, partial(self._serve_litefs, node))
@@ -162,7 +140,7 @@ class Relay:
         """Return a connection to this node for Raft's messages. Raise OSError."""
         # The kernel of a stopped process accepts some connections, and then drops SYN packets.
         try:
-            async with asyncio.timeout(self._silence):
+            async with asyncio.timeout(self.silence):
                 return await self._dial(node, RAFT)
         except ssl.SSLError as error:
             if error.reason == ACCESS_DENIED:
@@ -212,7 +190,7 @@ class Relay:
         except OSError as error:
             self._warn("Refused a connection from %s: %s.", address, error)
             return
-        if peer.node is None or peer.node == self._name or peer.node not in self._nodes:
+        if peer.node is None or peer.node == self._name or peer.node not in self.nodes:
             self._warn('Refused a connection from %s: %s is not another node in LITEFS["NODES"].', address, peer.node)
             peer.cut()
             return
@@ -221,7 +199,7 @@ class Relay:
             if protocol == REPLICATION:
                 await self._serve_replication(self._name, peer, self._litefs.connect)
             elif protocol == RAFT:
-                await self._serve_raft(peer.node, peer.reader, peer.writer)
+                await self.serve_raft(peer.node, peer.reader, peer.writer)
             elif protocol in self._services:
                 await self._services[protocol](peer)
         except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
@@ -251,7 +229,7 @@ class Relay:
             async with asyncio.timeout(HANDSHAKE):
                 await wait_until_readable(accepted)
             first_message = accepted.recv(_FIRST_MESSAGE, socket.MSG_PEEK)
-            if self._identity.is_known(first_message):
+            if self.identity.is_known(first_message):
                 return True
             # Port scans and TCP health checks send nothing.
             if first_message:
@@ -263,58 +241,35 @@ class Relay:
             self._unverified.pop(task, None)
         return False
 
-    async def _serve_api(self, peer: Connection) -> None:
-        """Forward one of API_REQUESTS to this node's LiteFS."""
-        async with asyncio.timeout(self._silence):
-            head = await peer.reader.readuntil(b"\r\n\r\n")
-        while head.startswith(b"GET /info HTTP/1.1\r\n") and b"\r\nConnection: keep-alive\r\n" in head:
-            peer.writer.write(await self._litefs.read_info())
-            async with asyncio.timeout(_API_IDLE):
-                await peer.writer.drain()
-                head = await peer.reader.readuntil(b"\r\n\r\n")
-        async with asyncio.timeout(self._silence):
-            request = head.partition(b" HTTP/1.1\r\n")[0]
-            if request not in API_REQUESTS:
-                return
-            # Drop the other headers. LiteFS accepts a bare line feed as a line end, so they could hide another request.
-            litefs = await self._litefs.request(request)
-        try:
-            async with asyncio.timeout(self._silence):
-                await self._pump(litefs.reader, peer.writer)
-        finally:
-            litefs.cut()
-
     async def _serve_control(self, peer: Connection) -> None:
         """Forward one of CONTROL_REQUESTS to the supervisor, which has its own timeouts."""
-        async with asyncio.timeout(self._silence):
+        async with asyncio.timeout(self.silence):
             line = await peer.reader.readuntil(b"\n")
         if json.loads(line)["request"] not in CONTROL_REQUESTS:
             return
-        with address_of(self._control) as (address, _):
+        with address_of(self.control) as (address, _):
             control = await open_connection(
                 lambda protocol: asyncio.get_running_loop().create_unix_connection(protocol, address)
             )
-        try:
+        with control:
             control.writer.write(line)
             await self._carry(CONTROL, peer, control)
-        finally:
-            control.cut()
 
     async def _dial_spare(self, node: str) -> Connection:
-        async with asyncio.timeout(self._silence):
+        async with asyncio.timeout(self.silence):
             return await self._dial(node, SPARE)
 
     async def _dial(self, node: str, protocol: str) -> Connection:
         """Connect to the relay of `node`. Raise OSError."""
-        host, port = _host_and_port(self._nodes[node])
-        peer = await connect_by_name(host, port, self._silence, ssl=self._connecting[protocol], server_hostname="")
+        host, port = self._endpoints[node]
+        peer = await connect_by_name(host, port, self.silence, ssl=self._connecting[protocol], server_hostname="")
         if peer.writer.is_closing():
             raise ConnectionResetError("closed after the handshake")
         if peer.node != node:
             peer.cut()
             self._warn('The address of %s in LITEFS["NODES"] is the address of %s.', node, peer.node)
             raise ConnectionError(f"connected to {peer.node} instead")
-        detect_dead_peer(peer, self._silence)
+        detect_dead_peer(peer, self.silence)
         return peer
 
     # Forwarding data.
@@ -326,7 +281,7 @@ class Relay:
         task: Any = asyncio.current_task()
         self._streams[holder].add(task)
         try:
-            if self._holds(holder):
+            if self.holds(holder):
                 await self._connect(holder, asking, dial)
         finally:
             self._streams[holder].discard(task)
@@ -337,35 +292,29 @@ class Relay:
 
     async def _deliver_rest(self, asking: Connection) -> None:
         """Let this node's LiteFS read what has arrived: the node may have confirmed it. Then LiteFS disconnects."""
-        try:
+        with asking, suppress(OSError):  # LiteFS has disconnected already
             if not asking.writer.is_closing():
                 asking.writer.write_eof()
-                # With unread data, the kernel would end the connection at once.
-                while await asking.reader.read(CHUNK):
-                    pass
-        except OSError:
-            pass
-        finally:
-            asking.cut()
+                await asking.discard_rest()
 
     async def _connect(self, holder: str, asking: Connection, dial: Callable[[], Awaitable[Connection]]) -> None:
         try:
-            async with asyncio.timeout(self._silence):
+            async with asyncio.timeout(self.silence):
                 answering = await dial()
         except OSError as error:
-            self._warn("Cannot reach %s: %s", holder, str(error) or f"no answer for {self._silence:g} s")
+            self._warn("Cannot reach %s: %s", holder, str(error) or f"no answer for {self.silence:g} s")
             # LiteFS reconnects at once. `cut` ends this sleep when another node gets the lease.
             await asyncio.sleep(_UNREACHABLE)
             return
         observer: ConnectionObserver | None = None
         if holder == self._name:
             observer = FirstFrame(partial(self._replace_stream, asking.node, asyncio.current_task()))
-        elif self._observe is not None:
-            observer = self._observe()
+        elif self.observe is not None:
+            observer = self.observe()
             asking.writer.transport.set_write_buffer_limits(WINDOW)
         try:
             # The lease may have changed while this node was connecting.
-            if self._holds(holder):
+            if self.holds(holder):
                 await self._carry(holder, asking, answering, observer)
         finally:
             answering.cut()
@@ -388,32 +337,24 @@ class Relay:
         """Forward data until one side ends the stream, or the answering side stops responding."""
         try:
             async with asyncio.TaskGroup() as both:
-                both.create_task(self._pump(asking.reader, answering.writer))
-                both.create_task(self._pump(answering.reader, asking.writer, observer, is_own=holder == self._name))
+                both.create_task(self._pump(asking, answering))
+                both.create_task(self._pump(answering, asking, observer, is_own=holder == self._name))
         except* TimeoutError:
-            self._warn("Cut a stream from %s: no response for %g s.", holder, self._silence)
+            self._warn("Cut a stream from %s: no response for %g s.", holder, self.silence)
         except* (OSError, EOFError):
-            pass
+            pass  # one side has disconnected
 
     async def _pump(
-        self,
-        reader: Reader,
-        writer: asyncio.StreamWriter,
-        observer: ConnectionObserver | None = None,
-        *,
-        is_own: bool = False,
+        self, source: Connection, sink: Connection, observer: ConnectionObserver | None = None, *, is_own: bool = False
     ) -> None:
-        """Forward data in one direction until its end, then close the other side. `is_own`: from this node's LiteFS."""
-        read = partial(self._litefs.read_stream, reader) if is_own else None
-        await pump(reader, writer, observer, read)
+        """Forward the source's data until its end, then close the sink. `is_own`: the source is this node's LiteFS."""
+        read = partial(self._litefs.read_stream, source.reader) if is_own else None
+        await pump(source.reader, sink.writer, observer, read)
         if observer is not None and not is_own:
             # `_deliver_rest` ends the other direction.
             raise EOFError
-        async with asyncio.timeout(self._silence):
-            # After a second close(), abort() does nothing or fails.
-            if not writer.is_closing():
-                writer.close()
-            await writer.wait_closed()
+        async with asyncio.timeout(self.silence):
+            await sink.finish()
 
     def _warn(self, message: str, *args: object) -> None:
         """Log a warning, but the same one only every _WARNING_INTERVAL seconds, because clients keep retrying."""

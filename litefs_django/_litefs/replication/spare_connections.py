@@ -14,7 +14,7 @@ _RETRY = 1.0
 
 
 class SpareConnections:
-    """Used in the event loop. `dial` returns a new connection to a node, or raises OSError."""
+    """A pool for each node, used in the event loop. `dial` returns a new connection to a node, or raises OSError."""
 
     def __init__(self, dial: Callable[[str], Awaitable[Connection]]) -> None:
         self._dial = dial

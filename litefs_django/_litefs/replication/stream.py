@@ -7,7 +7,6 @@ LTX file in chunks (LiteFS v0.5.14: client.go, internal/chunk; ltx v0.3: Header,
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Protocol
 
 from litefs_django._litefs.databases.positions import Position
 
@@ -39,8 +38,8 @@ WINDOW = 4 << 20
 _Reader = Generator[int, bytes, None]
 
 
-class ResponseObserver(Protocol):
-    """Observes one response."""
+class ResponseObserver:
+    """Observes one response. Subclasses override the methods that they need."""
 
     def on_begin(self, database: str, txid: int) -> None:
         """Called when a part of the transaction with this last TXID has arrived."""
@@ -98,7 +97,7 @@ class StreamParser:
         header.clear()
 
 
-class FirstFrame:
+class FirstFrame(ResponseObserver):
     """Observes a connection, and calls `on_stream` once it turns out to carry a stream. It ignores all later data."""
 
     def __init__(self, on_stream: Callable[[], None]) -> None:
@@ -116,12 +115,6 @@ class FirstFrame:
 
     def on_begin(self, database: str, txid: int) -> None:
         self.on_ready()
-
-    def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
-        pass
-
-    def on_missing(self, database: str) -> None:
-        pass
 
     def close(self) -> None:
         pass
@@ -153,33 +146,27 @@ class _Body:
             del buffer[:at]
 
     def _read(self) -> _Reader:
-        """Parse LiteFS's frames. `yield N` reads N bytes. A text follows its length, which has four bytes."""
+        """Parse LiteFS's frames. `yield N` reads N bytes."""
         while True:
             frame_type = int.from_bytes((yield 4))
             if frame_type == _TRANSACTION:
                 yield 8
-                length = int.from_bytes((yield 4))
-                name = yield length
+                name = yield from _read_text()
                 yield from self._read_transaction(name.decode())
             elif frame_type == _READY:
                 self._observer.on_ready()
             elif frame_type == _MISSING_DATABASE:
-                length = int.from_bytes((yield 4))
-                name = yield length
+                name = yield from _read_text()
                 self._observer.on_missing(name.decode())
             elif frame_type == _HANDOFF:
-                yield from self._skip_text()
+                yield from _read_text()
             elif frame_type == _BACKED_UP:
                 yield 8
-                yield from self._skip_text()
+                yield from _read_text()
             elif frame_type == _HEARTBEAT:
                 yield 8
             elif frame_type != _END:
                 return
-
-    def _skip_text(self) -> _Reader:
-        length = int.from_bytes((yield 4))
-        yield length
 
     def _read_transaction(self, database: str) -> _Reader:
         """Read the chunks of an LTX file. An empty chunk ends it."""
@@ -201,3 +188,9 @@ class _Body:
         is_snapshot = int.from_bytes(head[_FIRST_TXID]) == 1
         content = None if is_snapshot or total > WINDOW else b"".join(parts)
         self._observer.on_transaction(database, position, content)
+
+
+def _read_text() -> Generator[int, bytes, bytes]:
+    """Read a text, which follows its length."""
+    length = int.from_bytes((yield 4))
+    return (yield length)

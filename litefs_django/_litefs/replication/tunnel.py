@@ -95,25 +95,19 @@ class TunnelEntrance:
 
     async def _serve(self, node: str, accepted: socket.socket, own_token: str) -> None:
         client = await accept(accepted)
-        try:
+        with client, suppress(OSError):  # one side has disconnected
             try:
                 async with asyncio.timeout(_CONNECT_TIMEOUT):
                     relay = await self._connect(node)
             except OSError:
                 await _refuse(client, _not_sent(own_token))
                 return
-            try:
+            with relay:
                 # A server may read slowly, so the connection cannot keep the relay's short timeout.
                 tcp = relay.writer.get_extra_info("socket")
                 set_tcp_options(tcp)
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
                 await _carry(client, relay, self._respond(client, relay, own_token))
-            finally:
-                relay.cut()
-        except OSError:
-            pass
-        finally:
-            client.cut()
 
     async def _respond(self, client: Connection, relay: Connection, own_token: str) -> None:
         first_byte = await relay.reader.read(1)
@@ -132,11 +126,9 @@ async def serve_tunnel(url: str | None, identity: Identity | None, relay: Connec
     except OSError:
         await _refuse(relay, _FAILED)
         return
-    try:
+    with server:
         relay.writer.write(_CONNECTED)
         await _carry(relay, server, _pump_response(server, relay))
-    finally:
-        server.cut()
 
 
 async def _connect_to_server(url: str | None, identity: Identity | None) -> Connection:
@@ -154,11 +146,10 @@ def _not_sent(own_token: str) -> bytes:
 
 
 async def _refuse(client: Connection, answer: bytes) -> None:
-    """Answer, and wait until the client closes the connection: with unread data, the kernel would drop the answer."""
+    """Answer, and wait until the client closes the connection."""
     client.writer.write(answer)
     async with asyncio.timeout(_LINGER):
-        while await client.reader.read(CHUNK):
-            pass
+        await client.discard_rest()
 
 
 async def _carry(client: Connection, server: Connection, respond: Awaitable[None]) -> None:
@@ -186,7 +177,5 @@ async def _pump_response(server: Connection, client: Connection) -> None:
     while chunk := await server.reader.read(CHUNK):
         client.writer.write(chunk)
         await client.writer.drain()
-    if not client.writer.is_closing():
-        client.writer.close()
     # There is no timeout: a visitor may need long to read the rest.
-    await client.writer.wait_closed()
+    await client.finish()

@@ -255,9 +255,9 @@ def _summary(files: list[Path]) -> UnreplicatedTransactions:
 
 def _saved_files(data_path: Path, database: str | None = None) -> Iterator[Path]:
     """Yield the saved files of one database, or of all."""
-    directory = data_path / DIRECTORY
-    directories = directory.glob("*/") if database is None else [directory / database]
-    for each in directories:
-        for file in each.glob("*.ltx"):
+    root = data_path / DIRECTORY
+    directories = root.glob("*/") if database is None else [root / database]
+    for directory in directories:
+        for file in directory.glob("*.ltx"):
             if _SAVED_NAME.fullmatch(file.name):
                 yield file

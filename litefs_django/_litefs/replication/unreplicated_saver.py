@@ -47,7 +47,7 @@ _ANSWER_TIMEOUT = 1.0
 
 
 class UnreplicatedSaver:
-    """Used in the event loop, except for `store_own_start`.
+    """Takes these steps for each grant. Used in the event loop, except for the methods that block.
 
     `directory` is for the three files, `nodes` reaches the LiteFS of each node. `publish_history` is called with the
     number of each grant once this node's databases have no transaction that its holder does not have.
@@ -222,7 +222,7 @@ class UnreplicatedSaver:
         targets: dict[str, Position] = {}
         copies: set[str] = set()
         pause = _RETRY
-        while not await asyncio.to_thread(self._are_copies, holder, targets, copies):
+        while not await asyncio.to_thread(self._find_copies, holder, targets, copies):
             await asyncio.sleep(pause)
             pause = min(1.1 * pause, _MAX_RETRY)
         try:
@@ -237,8 +237,8 @@ class UnreplicatedSaver:
             if found not in logged:
                 logger.error("Unreplicated: %s. Run manage.py litefs_status on this node.", found)
 
-    def _are_copies(self, holder: str, targets: dict[str, Position], copies: set[str]) -> bool:
-        """Return True if all databases are known to be copies of the holder's. Adds those that are to `copies`.
+    def _find_copies(self, holder: str, targets: dict[str, Position], copies: set[str]) -> bool:
+        """Add the databases that have become copies of the holder's to `copies`. Return True once all are.
 
         `targets` are positions of the holder that were not behind this node's at the same time. Once this node's own
         history contains its target, everything up to there is the same as on the holder.

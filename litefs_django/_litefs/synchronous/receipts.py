@@ -15,9 +15,8 @@ from typing import Any
 from litefs_django._litefs.databases.positions import Position, Positions, RecentPositions, format_positions
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import Receipt
-from litefs_django._litefs.raft.rules.state import HeldLease
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
-from litefs_django._litefs.replication.stream import StreamParser
+from litefs_django._litefs.replication.stream import ResponseObserver, StreamParser
 from litefs_django._litefs.synchronous.safekeeping import Batch, Safekeeper
 
 logger = logging.getLogger(__name__)
@@ -37,7 +36,7 @@ _PATIENCE = 1.0
 
 
 class ReceiptSender:
-    """Runs on replicas, in the event loop.
+    """Stores what arrives from the primary, and confirms it. Runs on replicas, in the event loop.
 
     `received` is what this node has confirmed, or would. It is on the disk: LiteFS has applied it, or it is in the
     spool. `arrived` are the positions that LiteFS is about to reach. `has_followed` is False until a primary has
@@ -49,21 +48,17 @@ class ReceiptSender:
         self.arrived: dict[str, Position] = {}
         self.has_followed = False
         self.incoming = incoming
-        self._member = member
+        self.member = member
         self._keeper = keeper
-        self._stream: Stream | None = None  # the newest one
+        self.stream: Stream | None = None  # the newest one
         self._next_message = 0.0
         self._collecting: asyncio.TimerHandle | None = None
         self._disk = _DiskThread()
 
     @property
-    def lease(self) -> HeldLease | None:
-        return self._member.state.lease
-
-    @property
     def do_commits_wait(self) -> bool:
         """True if this standby has been unable to confirm a transaction for a while, because LiteFS has to apply it."""
-        is_standby = self._member.name in self._member.state.in_sync.receivers
+        is_standby = self.member.name in self.member.state.in_sync.receivers
         return is_standby and monotonic() > self._keeper.awaiting_since + _PATIENCE
 
     async def review(self, applied: Positions) -> None:
@@ -83,17 +78,14 @@ class ReceiptSender:
 
     def begin(self, stream: Stream) -> None:
         """Confirm nothing until `start`. LiteFS can also give up a stream and begin another one on its connection."""
-        if self._stream is not stream:
+        if self.stream is not stream:
             self.stop()
-            self._stream = stream
+            self.stream = stream
 
     def start(self, stream: Stream) -> None:
         """Confirm what this stream brings, once LiteFS has applied what it lacked."""
         lacked = stream.take_batch().positions
         self._disk.run(partial(self._keeper.begin, lacked, stream), partial(self._on_started, stream, lacked))
-
-    def is_current(self, stream: Stream) -> bool:
-        return stream is self._stream
 
     def _on_started(self, stream: Stream, lacked: Positions, applied: Positions | None) -> None:
         if applied is None:
@@ -102,7 +94,7 @@ class ReceiptSender:
         shared = {name: position for name, position in applied.items() if name not in stream.missing}
         shared.update(lacked)
         self.received = Receipt(self._keeper.spool.id, shared)
-        if stream is self._stream:
+        if stream is self.stream:
             self.has_followed = True
             self.arrived = {**shared, **stream.batch.positions}
             stream.is_confirmed = True
@@ -111,14 +103,14 @@ class ReceiptSender:
 
     def stop(self, connection: ConnectionWatch | None = None) -> None:
         """Tell the primary not to wait for confirmations: LiteFS has lost its stream, or this connection."""
-        if self._stream is not None and connection in (None, self._stream.connection):
+        if self.stream is not None and connection in (None, self.stream.connection):
             self._cancel_collecting()
             self._send(is_last=True)
-            self._stream = None
+            self.stream = None
 
     def confirm(self, connection: ConnectionWatch) -> None:
         """Store and confirm what has arrived. While that takes long, repeat the last message regularly."""
-        stream = self._stream
+        stream = self.stream
         if stream is None or stream.connection is not connection or not stream.is_confirmed:
             return
         self.arrived.update(stream.batch.positions)
@@ -132,17 +124,17 @@ class ReceiptSender:
             self._keep()
 
     def _is_unawaited(self) -> bool:
-        if self._stream is None:
+        if self.stream is None:
             return False
-        primary = self._member.peers.get(self._stream.primary)
-        return primary is not None and self._member.name in primary.unawaited
+        primary = self.member.peers.get(self.stream.primary)
+        return primary is not None and self.member.name in primary.unawaited
 
     def _keep_soon(self) -> None:
         """Store the batch at once if commits may be waiting for it."""
-        if self._stream is None or not self._stream.batch.positions:
+        if self.stream is None or not self.stream.batch.positions:
             return
-        standbys = self._member.state.in_sync.receivers
-        if not standbys or self._member.name in standbys:
+        standbys = self.member.state.in_sync.receivers
+        if not standbys or self.member.name in standbys:
             self._keep()
         elif self._collecting is None:
             delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
@@ -151,10 +143,10 @@ class ReceiptSender:
     def _keep(self) -> None:
         """Begin to store the batch. Later transactions form the next one."""
         self._cancel_collecting()
-        stream = self._stream
+        stream = self.stream
         if stream is None or stream.is_keeping or not stream.batch.positions:
             return
-        primary = self._member.peers.get(stream.primary)
+        primary = self.member.peers.get(stream.primary)
         if primary is not None and not primary.is_synchronous:
             # Keep only the positions, in case the primary needs confirmations after all.
             stream.batch.transactions = None
@@ -165,7 +157,7 @@ class ReceiptSender:
 
     def _on_kept(self, stream: Stream, batch: Batch, is_kept: bool) -> None:
         stream.is_keeping = False
-        if is_kept and stream is self._stream:
+        if is_kept and stream is self.stream:
             self.received = Receipt(self.received.id, {**self.received.positions, **batch.positions})
             self._send()
             self._keep_soon()
@@ -177,10 +169,10 @@ class ReceiptSender:
 
     def _send(self, *, is_last: bool = False) -> None:
         """Send all positions, because messages can get lost. An empty id tells the primary not to wait for more."""
-        stream = self._stream
+        stream = self.stream
         if stream is None or not stream.is_confirmed:
             return
-        primary = self._member.peers.get(stream.primary)
+        primary = self.member.peers.get(stream.primary)
         if primary is None or not primary.is_synchronous:
             return
         now = monotonic()
@@ -193,7 +185,7 @@ class ReceiptSender:
             "positions": format_positions(self.received.positions),
             "is_slow": now < self._keeper.slow_until,
         }
-        self._member.connections.send_now(stream.primary, message)
+        self.member.connections.send_now(stream.primary, message)
 
 
 def _read_spool(keeper: Safekeeper) -> Receipt:
@@ -204,7 +196,7 @@ def _read_spool(keeper: Safekeeper) -> Receipt:
     except OSError as error:
         logger.error("Cannot read %s, continuing without it: %s", spool.path, error)
         return Receipt("", {})
-    positions = {each.database: each.position for each in transactions}
+    positions = {transaction.database: transaction.position for transaction in transactions}
     return Receipt("" if spool.is_damaged else spool.id, positions, spool.is_damaged)
 
 
@@ -252,14 +244,14 @@ class ConnectionWatch:
         self._receipts.stop(self)
 
 
-class Stream:
+class Stream(ResponseObserver):
     """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost.
 
     `batch` has arrived, and is not being stored yet. `missing` are the databases that the primary lacked at first.
     """
 
     def __init__(self, receipts: ReceiptSender, connection: ConnectionWatch) -> None:
-        lease = receipts.lease
+        lease = receipts.member.state.lease
         self.primary = lease.node if lease else ""
         self.grant = lease.grant if lease else 0
         self.connection = connection
@@ -271,7 +263,7 @@ class Stream:
         self._receipts = receipts
 
     def is_current(self) -> bool:
-        return self._receipts.is_current(self)
+        return self._receipts.stream is self
 
     def take_batch(self) -> Batch:
         batch = self.batch

@@ -6,6 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 from litefs_django._litefs.databases.positions import Position, Positions, RecentPositions
@@ -49,31 +50,20 @@ class Source(Protocol):
     def is_current(self) -> bool: ...
 
 
+@dataclass(eq=False)
 class Safekeeper:
-    """The methods block, and must run one at a time. They give up once their stream has ended.
+    """Gets batches onto the disk. The methods block, must run one at a time, and give up when their stream ends."""
 
-    - `read_positions`: returns LiteFS's positions; None if it does not answer
-    - `has_applied`: returns True if LiteFS is known to have applied a transaction, without asking it
-    - `followed`: `UnreplicatedSaver.followed_grant`
+    spool: Spool
+    read_positions: Callable[[], Positions | None]  # LiteFS's; None if it does not answer
+    has_applied: Callable[[str, Position], bool]  # True if LiteFS has reported that it has applied a transaction
+    followed: Callable[[], str]  # `UnreplicatedSaver.followed_grant`
 
-    Other threads may read the attributes. `writing_since` and `awaiting_since` are the times at which the running write
-    to the spool, or the wait for LiteFS, began; infinity without one.
-    """
-
-    def __init__(
-        self,
-        spool: Spool,
-        read_positions: Callable[[], Positions | None],
-        has_applied: Callable[[str, Position], bool],
-        followed: Callable[[], str],
-    ) -> None:
-        self.spool = spool
-        self.writing_since = math.inf
-        self.awaiting_since = math.inf
+    def __post_init__(self) -> None:
+        # Other threads may read these times.
+        self.writing_since = math.inf  # while a write to the spool is running
+        self.awaiting_since = math.inf  # while `keep` waits for LiteFS
         self.slow_until = 0.0
-        self._read_positions = read_positions
-        self._has_applied = has_applied
-        self._followed = followed
         self._last: tuple[str, Position] | None = None  # in the spool
         self._slow_writes = 0
         self._problem = ""
@@ -86,7 +76,7 @@ class Safekeeper:
         applied = self._wait_for_litefs(lacked, stream)
         while applied is not None and stream.is_current():
             try:
-                self.spool.clear(self._followed())
+                self.spool.clear(self.followed())
             except OSError as error:
                 self._log(error)
                 time.sleep(_MAX_RETRY)
@@ -97,14 +87,14 @@ class Safekeeper:
 
     def is_outdated(self) -> bool:
         """Return True if LiteFS has begun to follow another primary since the spool was emptied. Thread-safe."""
-        return self.spool.is_outdated(self._followed())
+        return self.spool.is_outdated(self.followed())
 
     def keep(self, batch: Batch, stream: Source) -> bool:
         """Return True once the batch is on the disk."""
         # LiteFS applies a stream in order. If it has one transaction, it has all earlier ones.
-        if self._last is None or self._has_applied(*self._last):
+        if self._last is None or self.has_applied(*self._last):
             self.spool.rewind()
-        if batch.last is not None and self._has_applied(*batch.last):
+        if batch.last is not None and self.has_applied(*batch.last):
             self._last = None
             return True
         if batch.transactions is not None and self._append(batch.transactions):
@@ -144,7 +134,7 @@ class Safekeeper:
         """Return LiteFS's positions once it has applied these. With a full disk, it never does."""
         pause = _RETRY
         while stream.is_current():
-            applied = self._read_positions()
+            applied = self.read_positions()
             if applied is not None and _has_reached(applied, wanted, stream.delivered):
                 return applied
             time.sleep(pause)

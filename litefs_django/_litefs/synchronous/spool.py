@@ -78,7 +78,7 @@ _UNUSED = _Write(round=0, source=0, first=0, size=0, crc=0)
 
 
 class Spool:
-    """All methods block, and may raise OSError. One thread writes, and others may read.
+    """The spool in `directory`. All methods block, and may raise OSError. One thread writes, and others may read.
 
     `id` names what this disk has confirmed. It is "" until `clear` has created the file. A new file has a new id.
     `is_damaged` is True from when `read` finds damage until `clear` replaces the file.
@@ -238,11 +238,11 @@ def _read_round(data: bytes, writes: Sequence[_Write | None], last: _Write) -> t
         write = writes[index]
         if write is None:
             return bytes(records), index
-        is_cut_off = any(writes[each] not in (write, None) for each in write.indexes)
+        is_cut_off = any(writes[sector] not in (write, None) for sector in write.indexes)
         if write == _UNUSED or write.round != last.round or is_cut_off:
             # A write begins only after the previous one is synced. So a later one shows that the disk has lost this.
             return bytes(records), index if last.first > index else None
-        parts = [data[_offset(each) + _STAMP_SIZE : _offset(each + 1)] for each in write.indexes]
+        parts = [data[_offset(sector) + _STAMP_SIZE : _offset(sector + 1)] for sector in write.indexes]
         content = b"".join(parts)[: write.size]
         if write.first != index or crc32(content) != write.crc:
             return bytes(records), index

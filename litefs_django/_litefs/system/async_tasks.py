@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 _TASK_FAILED = "A background task has failed"
@@ -42,3 +43,10 @@ def on_task_error(callback: Callable[[BaseException], None]) -> None:
             loop.default_exception_handler(context)
 
     asyncio.get_running_loop().set_exception_handler(handle)
+
+
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
+    """Return once the event is set, or after `timeout` seconds."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            await event.wait()

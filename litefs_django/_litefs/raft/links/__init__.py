@@ -1,0 +1,1 @@
+"""The messages between the nodes, and the connections that carry them."""

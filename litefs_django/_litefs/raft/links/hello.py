@@ -41,6 +41,9 @@ class HelloTimes(NamedTuple):
 class Notices(TypedDict, total=False):
     """The fields of `Hello` that other parts of the lease process set."""
 
+    positions: Txids | None
+    grants: int
+    is_allowed: bool
     unawaited: tuple[str, ...]
     awaited: tuple[str, ...]
     successor: str
@@ -64,8 +67,8 @@ class Hello:
     - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
     - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
     - `is_voting`: False until it may vote and campaign
-    - `positions`: of its databases; None if its LiteFS does not answer
-    - `grants`: State.grants when the positions were read; NOT_ANNOUNCED before that
+    - `positions`: of its databases, so that the most advanced node takes the free lease; None without LiteFS's answer
+    - `grants`: State.grants when the positions were read, which shows if they are outdated; NOT_ANNOUNCED before that
     - `in_sync`: the newest record that it has stored
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
       the primary, or leaves that to another one (DataReports.declines_standby_role)
@@ -153,7 +156,7 @@ def _describe_fork(*, lost: str, survivor: str, forked_list: MemberList) -> str:
     if lost in forked_list.names:
         return f"{survivor} has started with --bootstrap, but {lost} has not. Restart {lost} with it, too."
     return (
-        f"{lost} has continued with the old members, but {survivor} was recovered without them, so their data "
+        f"{lost} has continued with the old members, but {survivor} was restarted without them, so their data "
         f"differs. To keep the data of {survivor}, stop {lost} and the other nodes that were given up. Move "
         "their DATA_PATH away before you start them again."
     )

@@ -268,7 +268,7 @@ class ReplicatedLog(SyncObj):
     hand_over = SyncObj.transferLeadership
 
     def tick(self) -> None:
-        """Process commands and timers. Raise LeaseError for a state from which PySyncObj does not recover."""
+        """Process commands and timers. Raise LeaseError for a state that PySyncObj would never leave."""
         self._onTick()
         applied = self.raftLastApplied
         if self._stall_detector.is_stalled(applied, monotonic(), is_due=applied < self.raftCommitIndex):

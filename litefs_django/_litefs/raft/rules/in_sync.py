@@ -1,7 +1,8 @@
-"""The nodes that may become the primary, and the data that they must have. Pure (DESIGN.md, "In-sync nodes").
+"""The nodes that may become the primary, and the data that they must have. Pure (../DESIGN.md, "In-sync nodes").
 
 A node can lack transactions that the others agree on. So the primary keeps a record of the nodes that have them. The
 record is in the replicated state, and each node stores it, because that state is lost when all nodes restart.
+`InSync.allows` is the rule for the election.
 """
 
 from __future__ import annotations
@@ -12,6 +13,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
+
+# Upper bounds for the number of versions in one Raft term, and in all terms. AcceptDataLoss skips the latter.
+_VERSIONS_OF_TERM = 10**10
+VERSIONS_OF_OTHERS = 10**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +84,7 @@ class InSync:
             final=final,
             out_of_sync_since={name: float(since) for name, since in content["out_of_sync_since"].items()},
             stored_by=tuple(str(name) for name in content["stored_by"]),
-            receivers={name: str(id) for name, id in content.get("receivers", {}).items()},
+            receivers={name: str(spool_id) for name, spool_id in content.get("receivers", {}).items()},
             alone_since=float(content.get("alone_since", 0.0)),
         )
 
@@ -98,16 +103,23 @@ class InSync:
             nodes=nodes,
             final=None,
             out_of_sync_since={name: since for name, since in self.out_of_sync_since.items() if name != node},
-            receivers={name: id for name, id in self.receivers.items() if name != node},
+            receivers={name: spool_id for name, spool_id in self.receivers.items() if name != node},
         )
 
     def in_term(self, term: int) -> InSync:
         """Return the record with a version above all versions of earlier Raft terms.
 
-        A node that has lost power may have stored versions that no other node has. They must not become valid again.
+        Invariant: a record that the cluster has lost never becomes valid again. With consecutive versions:
+
+        1. web1 stores version 8, which names only web1. All nodes lose power, and the others have only version 6.
+        2. web2 and web3 start with that. web2 becomes the primary with version 7, and acknowledges writes.
+        3. web1 returns, its version 8 counts as the newest, and it may take over without these writes.
         """
-        recoveries = self.version - self.version % VERSIONS_OF_OTHERS
-        return replace(self, version=max(self.version, recoveries + term * _VERSIONS_OF_TERM)) if self.nodes else self
+        if not self.nodes:
+            return self
+        since_data_loss = self.version % VERSIONS_OF_OTHERS
+        first_of_term = self.version - since_data_loss + term * _VERSIONS_OF_TERM
+        return replace(self, version=max(self.version, first_of_term))
 
     def after_proposals(self, proposed: Sequence[InSync]) -> InSync:
         """Return the base for a record that is proposed while the `proposed` ones may still become valid.
@@ -115,9 +127,8 @@ class InSync:
         The new record needs a higher version than all of them, and must not lower their `settled` positions.
         """
         records = [self, *proposed]
-        with_same_nodes = [each for each in records if (each.nodes, each.receivers) == (self.nodes, self.receivers)]
-        newest = max(with_same_nodes, key=lambda each: each.version)
-        return replace(newest, version=max(each.version for each in records))
+        same = [record for record in records if (record.nodes, record.receivers) == (self.nodes, self.receivers)]
+        return replace(newest(*same), version=newest(*records).version)
 
     def stopped(self, node: str, final: dict[str, str], confirmed: Positions | None = None) -> InSync:
         """Return the record after this primary has stopped at these positions.
@@ -150,17 +161,33 @@ class InSync:
         )
 
     def allows(self, node: str, positions: Positions | None, received: Receipt | None = None) -> bool:
-        """Return True if the node may become the primary. `positions` are its own, None if they are unknown."""
+        """Return True if the node may become the primary. `positions` are its own, None if they are unknown.
+
+        Invariant: each later primary has every transaction that all `nodes` have had. With SYNCHRONOUS_MODE, that
+        includes each acknowledged write.
+
+        So it is not enough that the record names a node. A standby confirms a transaction before LiteFS applies it:
+
+        1. web2 writes TXID 11 to its spool and confirms it. The primary acknowledges the write, and dies.
+        2. LiteFS on web2 is still at TXID 10, and asks for the lease.
+        3. web2 must first apply all that it has `received`. If it has lost that spool, it cannot tell what it lacks.
+
+        And a disk can lose data:
+
+        1. All `nodes` have TXID 10, and the record notes that in `settled`.
+        2. web2 is restored from an image at TXID 5, and the primary dies.
+        3. The record still names web2, but its positions are behind `settled`.
+        """
         if not self.nodes:
             return True
         if positions is None:
             return False
         if self._are_final(positions):
+            # The node has all that the last primary had, whether the record names it or not.
             return True
         if node not in self.nodes:
             return False
         if node in self.receivers:
-            # A standby confirms transactions before it applies them. Only its spool shows which ones.
             if received is None or received.id != self.receivers[node]:
                 return False
             if not has_reached(positions, received.positions):
@@ -186,13 +213,14 @@ class InSync:
             names = " or ".join(sorted(hopeful))
             return f"{reason}. Wait for {names} to take over. If that does not happen, see the log there"
         if not others:
-            return f"{reason}. Restore the disk, or run {accept_data_loss(node)}"
+            return f"{reason}. Restore the disk, or run {_data_loss_command(node)}"
         absent = [name for name in others if name not in connected]
         fix = f"Start {' or '.join(absent)}" if absent else f"Restore the disk of {' or '.join(others)}"
-        return f"{reason}. {fix}. If that data is lost for good, run {accept_data_loss('NODE')}"
+        return f"{reason}. {fix}. If that data is lost for good, run {_data_loss_command('NODE')}"
 
     def _describe_data(self, node: str, writer: str, received: Receipt | None) -> str:
-        """Only `final` and `settled` prove that a node lacks anything. Otherwise, it often has all transactions."""
+        """Return what is wrong with a node's data, as a part of `refusal`."""
+        # Only `final` and `settled` prove that a node lacks anything. Otherwise, it often has all transactions.
         doubt = f"may lack the last transactions that {writer} has written"
         if node in self.receivers and received is not None and received.is_damaged:
             return f"its spool is damaged, so it {doubt}"
@@ -208,9 +236,6 @@ class InSync:
 
 
 NO_RECORD = InSync()
-# Upper bounds for the number of versions in one Raft term, and in all terms.
-_VERSIONS_OF_TERM = 10**10
-VERSIONS_OF_OTHERS = 10**20
 
 
 def refusal_without_record(lost: Sequence[str]) -> str:
@@ -218,11 +243,11 @@ def refusal_without_record(lost: Sequence[str]) -> str:
     names = " and ".join(lost)
     return (
         f"{names} may have newer data, but cannot be reached or has a new disk. Start {names} with the old disk. If it "
-        f"is lost for good, run {accept_data_loss('NODE')}"
+        f"is lost for good, run {_data_loss_command('NODE')}"
     )
 
 
-def accept_data_loss(node: str) -> str:
+def _data_loss_command(node: str) -> str:
     return f"manage.py litefs_promote {node} --accept-data-loss"
 
 

@@ -11,6 +11,7 @@ from unittest.mock import call, create_autospec
 import pytest
 
 from litefs_django._litefs.election.consul_api import ConsulApi
+from litefs_django._litefs.election.http_server import Request
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft.rules.state import HeldLease, State
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
@@ -28,7 +29,8 @@ def answer(method: str, path: str, query: dict[str, str], body: bytes) -> tuple[
     lease.acquire.return_value = lease.renew.return_value = lease.release.return_value = Outcome.DONE
     lease.ensure_current.return_value = lease.write_cluster_id.return_value = True
     lease.read_cluster_id.return_value = "LFSC1"
-    response = asyncio.run(ConsulApi(member, member, lease, key=KEY, relays={})._answer(method, path, query, body))
+    api = ConsulApi(member, member, lease, key=KEY, relays={})
+    response = asyncio.run(api._answer_litefs(Request(method, path, query, body)))
     return None if response is None else json.loads(response.text or ""), lease.mock_calls
 
 

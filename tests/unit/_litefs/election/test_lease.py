@@ -31,6 +31,7 @@ from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
+from litefs_django._litefs.synchronous.receipts import ReceiptSender
 from tests.unit._litefs.election.test_candidacy import hello
 from tests.unit.simulated_time import JumpingLoop, now, runner
 
@@ -93,9 +94,6 @@ class FakeMember:
         for command in self.waiting:
             self.apply(command)
 
-    def announce(self, positions: Txids | None, grants: int, *, is_allowed: bool) -> None:
-        pass
-
     def may_get_lease(self, name: str) -> bool:
         return True
 
@@ -120,6 +118,9 @@ def lease(member: FakeMember, runner: asyncio.Runner, monkeypatch: pytest.Monkey
             read_positions=lambda: member.positions,
             is_incomplete=lambda: member.is_incomplete,
             is_stopping=lambda: member.is_stopping,
+            receipts=None,
+            replay=lambda applied, target: False,
+            fetch=AsyncMock(),
         )
         lease = LeaseService(
             local,
@@ -137,7 +138,7 @@ def lease(member: FakeMember, runner: asyncio.Runner, monkeypatch: pytest.Monkey
     service = runner.run(start())
 
     async def finish() -> None:
-        await asyncio.gather(*service._tasks, *member.api._candidacy._tasks)
+        await asyncio.gather(*service._tasks, *member.api.candidacy._tasks)
 
     yield service
     runner.run(finish())
@@ -288,7 +289,7 @@ async def test_a_stopping_node_replaces_only_a_failed_primary(
 
 async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, caplog: pytest.LogCaptureFixture) -> None:
     def refusal() -> tuple[str, bool] | None:
-        found = member.api._candidacy.refusal
+        found = member.api.candidacy.refusal
         return None if found is None else (found.reason.partition(".")[0], found.has_old_data)
 
     member.is_incomplete = True
@@ -327,7 +328,7 @@ async def test_the_standby_does_not_wait_for_a_node_that_cannot_win(lease: Lease
     member.positions = {"db": Position(7, "ab")}
     member.peers = {"web2": hello({"db": 8}, grants=0)}
     asked = now()
-    await member.api._candidacy.wait_for_better()
+    await member.api.candidacy.wait_for_better()
     assert now() == asked
 
 
@@ -493,7 +494,7 @@ async def test_a_standby_whose_spool_does_not_continue_its_data(
             receipts.received = receipts.received.superseded(applied)
 
     receipts = SimpleNamespace(received=Receipt("x", at(7)), arrived={}, has_followed=True, review=review)
-    member.api._candidacy._receipts = receipts
+    member.api.candidacy.receipts = cast("ReceiptSender", receipts)
     member.positions = at(5)
     member.in_sync = InSync(version=1, nodes=("web1", "web2", "web3"), receivers={"web1": "x"})
     assert await lease.acquire("s1", "") is outcome

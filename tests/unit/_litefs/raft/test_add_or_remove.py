@@ -190,7 +190,7 @@ def test_lost_members_that_have_continued_are_refused(start: Start, elections: i
     cluster.complete_change("web2", add="web1")
 
 
-def test_members_that_have_not_continued_get_the_recovered_list(start: Start) -> None:
+def test_members_that_have_not_continued_get_the_forked_list(start: Start) -> None:
     """web2 has survived, but is not started with --bootstrap. web3 was given up, and returns alone."""
     cluster = start("web1", "web2", "web3", "web4", "web5", nodes=5)
     cluster.kill_all()
@@ -228,7 +228,7 @@ def test_only_the_majority_has_a_primary_beside_nodes_that_are_too_old(start: St
     assert holder in (old if "web2" in old else ["web2", "web3"])
 
 
-def test_lost_members_get_the_recovered_list_from_a_node_that_is_too_old(start: Start) -> None:
+def test_lost_members_get_the_forked_list_from_a_node_that_is_too_old(start: Start) -> None:
     """Otherwise, they would elect a second primary."""
     cluster = start("web1", "web2", "web3", nodes=3)
     cluster.kill_all()

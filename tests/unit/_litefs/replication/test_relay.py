@@ -129,7 +129,7 @@ async def test_no_stream_if_the_lease_is_lost_while_connecting() -> None:
 
     async with relays(listen) as found:
         answers = iter([True, False])
-        found.asking._holds = lambda member: next(answers)
+        found.asking.holds = lambda member: next(answers)
         reader, writer = await found.connect()
         writer.write(b"hello")
         assert await ended(reader) == b""
@@ -157,7 +157,7 @@ async def test_cut_ends_half_open_streams() -> None:
     """Otherwise a new connection to the old primary outlives the failover."""
     async with relays(echo) as found:
         with socket.create_server(("127.0.0.1", 0)) as hanging:
-            found.asking._nodes["web2"] = f"127.0.0.1:{hanging.getsockname()[1]}"
+            found.asking._endpoints["web2"] = hanging.getsockname()
             reader, _ = await found.connect()
             taken, _ = await asyncio.to_thread(hanging.accept)
             with taken:
@@ -203,7 +203,7 @@ async def test_silent_stream_is_not_cut_while_litefs_answers() -> None:
 async def test_relay_does_not_answer(caplog: pytest.LogCaptureFixture) -> None:
     async with relays(echo, silence=0.3) as found:
         with socket.create_server(("127.0.0.1", 0)) as hanging:
-            found.asking._nodes["web2"] = f"127.0.0.1:{hanging.getsockname()[1]}"
+            found.asking._endpoints["web2"] = hanging.getsockname()
             assert not await is_served(found)
     assert "Cannot reach web2: no answer for 0.3 s" in caplog.messages
 
@@ -357,7 +357,7 @@ async def test_address_of_another_node_is_refused(caplog: pytest.LogCaptureFixtu
         impostor = issue("web3", (SECRET,)).server_context()
         server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0, ssl=impostor)
         async with server:
-            found.asking._nodes["web2"] = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            found.asking._endpoints["web2"] = server.sockets[0].getsockname()
             assert not await is_served(found)
     assert "Cannot reach web2: connected to web3 instead" in caplog.messages
 

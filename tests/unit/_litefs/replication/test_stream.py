@@ -7,11 +7,11 @@ import random
 import pytest
 
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.replication.stream import WINDOW, StreamParser
+from litefs_django._litefs.replication.stream import WINDOW, ResponseObserver, StreamParser
 from tests.unit._litefs.replication.frames import HANDOFF, HEARTBEAT, READY, frame, ltx, missing, transaction
 
 
-class Recorder:
+class Recorder(ResponseObserver):
     """Records what the parser reports for one response."""
 
     def __init__(self, events: list[object]) -> None:

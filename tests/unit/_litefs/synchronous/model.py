@@ -20,7 +20,7 @@ from typing import NamedTuple
 from litefs_django._litefs.databases.positions import has_reached
 from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import Layout
-from litefs_django._litefs.synchronous.standby import required_nodes
+from litefs_django._litefs.synchronous.confirmations import required_nodes
 from tests.unit._litefs.raft.in_sync_model import History, explore, history_of, parsed, positions
 
 NAMES = "abcde"

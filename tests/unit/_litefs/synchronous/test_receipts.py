@@ -122,7 +122,7 @@ def web2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
     monkeypatch.setattr(receipts, "_PROGRESS_INTERVAL", 1000.0)
     made = Replica(tmp_path, monkeypatch)
     yield made
-    made.receipts._stream = None  # ends a wait for LiteFS
+    made.receipts.stream = None  # ends a wait for LiteFS
     made.spool.close()
     made.member._raft.destroy()
 

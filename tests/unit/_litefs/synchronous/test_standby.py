@@ -16,7 +16,8 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.member_list import MemberList
-from litefs_django._litefs.synchronous import standby
+from litefs_django._litefs.synchronous import confirmations, standby
+from litefs_django._litefs.synchronous.confirmations import Confirmations
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter, State
 from litefs_django._litefs.synchronous.standby import Standby
 from tests.unit.simulated_time import now, runner
@@ -31,6 +32,7 @@ TTL = 1.3
 @pytest.fixture(autouse=True)
 def _simulated_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standby, "monotonic", now)
+    monkeypatch.setattr(confirmations, "monotonic", now)
 
 
 class Primary:
@@ -48,16 +50,13 @@ class Primary:
         self.lags: dict[str, float] = {}
         writer = ReceivedFileWriter(directory)
         self.file = ReceivedFile(directory)
+        self.member.reports.is_stored = lambda version: version <= self.stored_version  # type: ignore[method-assign]
         self.standby = Standby(
             self.member,
-            names,
-            writer,
-            is_strict=is_strict,
-            records=self._records,
+            Confirmations(self.member, set(names[1:]), writer, is_strict=is_strict, records=self._records),
             update=self._update,
             read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
             lag=lambda name: self.lags.get(name, 0.0),
-            is_stored=lambda version: version <= self.stored_version,
         )
         self.standby.begin(1)
 
@@ -130,9 +129,11 @@ async def test_a_commit_waits_for_the_standby(tmp_path: Path) -> None:
         assert web1.file.has_received("db", 6)
         assert not web1.file.has_received("other", 1)
         web1.confirm("web2", 6, id="")
-        assert web1.standby.confirmed == {"db": Position(6, "a" * 16)}, "it remains after the stream's end"
+        assert web1.standby.confirmations.confirmed == {"db": Position(6, "a" * 16)}, (
+            "it remains after the stream's end"
+        )
         web1.standby.begin(2)
-        assert web1.standby.confirmed == {}
+        assert web1.standby.confirmations.confirmed == {}
 
 
 async def test_a_cluster_without_databases_has_a_standby(tmp_path: Path) -> None:
