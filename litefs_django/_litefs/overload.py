@@ -63,7 +63,7 @@ def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], h
     content = json.dumps(asdict(add_up([Overload(refused, seconds_by_view, hanging)])))
     directory = run_path / DIRECTORY
     part = directory / f"{os.getpid()}.part"
-    with suppress(OSError):
+    with suppress(OSError):  # a report must never make the server fail
         directory.mkdir(exist_ok=True)  # the server may run without litefs_run
         _remove_expired(directory)  # `read` may never be called
         part.write_bytes(content.encode())
@@ -91,6 +91,7 @@ def read(run_path: Path) -> Overload:
     with suppress(OSError):
         _remove_expired(directory)
         for path in directory.glob("*.json"):
+            # The file may be gone, or invalid.
             with suppress(OSError, ValueError, TypeError, AttributeError), path.open("rb") as file:
                 if not _is_expired(path):
                     reports.append(add_up([from_json(Overload, json.loads(file.read(_MAX_SIZE)))]))

@@ -13,30 +13,20 @@ from litefs_django._litefs.system.json_records import ConfigFile
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseProcessConfig(ConfigFile):
-    """Configuration of one node's lease process.
-
-    - `nodes`: the addresses of all nodes' relays, by name; for this node, the one on which it listens
-    - `urls`, `identity`: for requests to other nodes (Peers)
-    - `ttl`: LEASE_TTL in seconds
-    - `directory`: for the Raft file; `data_path`: LiteFS's data directory
-    - `listener`: descriptor of the listening socket of Consul's API
-    - `key`: the lease's key in LiteFS's requests
-    - `litefs_url`: URL of this node's LiteFS; None for a witness
-    - `run_path`: for the node file and the control socket
-    """
+    """Configuration of one node's lease process."""
 
     name: str
-    nodes: Mapping[str, str]
-    urls: Mapping[str, str]
+    nodes: Mapping[str, str]  # the address of each node's relay; for this node, the one on which it listens
+    urls: Mapping[str, str]  # of the nodes with data, for requests to their LiteFS (Peers)
     identity: Identity
-    ttl: float
-    directory: Path
-    data_path: Path
+    ttl: float  # LEASE_TTL, in seconds
+    directory: Path  # for the Raft file
+    data_path: Path  # LiteFS's data directory
     is_bootstrap: bool
-    listener: int
-    key: str
-    litefs_url: str | None
-    run_path: Path
+    listener: int  # the descriptor of the listening socket of Consul's API
+    key: str  # of the lease, in LiteFS's requests
+    litefs_url: str | None  # of this node's LiteFS; None for a witness
+    run_path: Path  # for the node file and the control socket
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ import re
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
@@ -112,26 +112,29 @@ class LiteFSClient:
 
     def positions(self) -> dict[str, Position]:
         """Return the position of each database by file name, without databases that have no transactions."""
-        return self._read_store(_positions)
+        with self._reading_store() as store:
+            return _positions(store)
 
     def candidate_positions(self) -> dict[str, Position] | None:
         """Return `positions`, or None if this node cannot become the primary (LITEFS_YML)."""
-        return self._read_store(lambda store: _positions(store) if _typed(store["candidate"], bool) else None)
+        with self._reading_store() as store:
+            return _positions(store) if _typed(store["candidate"], bool) else None
 
     def open_transactions(self) -> dict[str, int]:
         """Return the next TXID of each database on which a process has SQLite's write lock."""
-        return self._read_store(
-            lambda store: {
+        with self._reading_store() as store:
+            return {
                 name: position.txid + 1
                 for name, position in _positions(store).items()
                 if store["dbs"][name]["locks"]["write"] == "exclusive"
             }
-        )
 
-    def _read_store(self, read: Callable[[Any], T]) -> T:
+    @contextmanager
+    def _reading_store(self) -> Iterator[Any]:
+        """Yield the JSON of LiteFS's store. An error in the block means that it has an unknown form."""
         with self._parsing("/debug/vars"):
             _, body = self._get_reusing("/debug/vars")
-            return read(json.loads(body)["store"])
+            yield json.loads(body)["store"]
 
     def lag(self) -> float | None:
         """Return the seconds since this node was last in sync; 0.0 on the primary, None if it never was.
@@ -192,6 +195,7 @@ class LiteFSClient:
         return date - after, date + 1 - before
 
     def _get_reusing(self, path: str) -> tuple[HTTPMessage, bytes]:
+        """Send a GET request, on an idle connection if there is one."""
         was_open = bool(self._idle)
         try:
             return self._request("GET", path, idle=self._idle)
@@ -241,10 +245,9 @@ class LiteFSClient:
     @contextmanager
     def _connected(self, idle: deque[HTTPConnection] | None) -> Iterator[HTTPConnection]:
         """Yield an open connection. Afterwards, put it into `idle` if it can be used again, or close it."""
-        # Another thread can take the last idle connection at any time, so only pop() shows if there is one.
         try:
-            connection = self._connection() if idle is None else idle.pop()
-        except IndexError:
+            connection = idle.pop() if idle else self._connection()
+        except IndexError:  # another thread has just taken the last one
             connection = self._connection()
         with ExitStack() as stack:
             stack.callback(connection.close)

@@ -13,7 +13,7 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
 
 
 class DataReports:
-    """A part of LocalMember. Thread-safe."""
+    """The part of LocalMember that combines this node's report with those of its peers. Thread-safe."""
 
     def __init__(self, member: Member, *, is_bootstrap: bool) -> None:
         # This node's report. InSyncTracker sets it, and each hello carries it.

@@ -16,7 +16,7 @@ from litefs_django._litefs.raft.throttle import Throttle
 
 
 class LeaderPlacement:
-    """A part of LocalMember. `next_leader` and `leave` are thread-safe; call the other methods in a step."""
+    """Moves the leadership. `next_leader` and `leave` are thread-safe; LocalMember calls the others in a step."""
 
     def __init__(self, member: Member, raft: ReplicatedLog) -> None:
         self.is_leaving = False

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 class Membership:
-    """A part of LocalMember. With `is_bootstrap`, members that are not in NODES leave the list at once."""
+    """Keeps LocalMember's list. With `is_bootstrap`, members that are not in NODES leave it at once."""
 
     def __init__(self, member: Member, raft: ReplicatedLog, file: RaftFile, *, is_bootstrap: bool) -> None:
         self.wanted_list: MemberList | None = None
@@ -181,7 +181,7 @@ class Membership:
 
     def try_to_admit(self) -> bool:
         """Return True if this node may vote and campaign. Prepare the Raft file before its first vote."""
-        if not self._permission.may_vote(steady_time()):
+        if not self._permission.try_to_admit(steady_time()):
             return False
         if not self._member.member_list.names:
             # At the first start of a cluster, all nodes have the same NODES (hello.disagreement).

@@ -16,7 +16,7 @@ _MAX_AGE = 10.0
 
 
 class OwnPositions:
-    """`ask` returns LiteFS's positions, or None. For that answer, LiteFS also collects Go's memory statistics.
+    """Caches the result of `ask`: LiteFS's positions, or None. For it, LiteFS also collects Go's memory statistics.
 
     LiteFS stores a transaction's file before it changes a position, and a snapshot removes all other files (v0.5.14,
     store.go: processLTXStreamFrame). So the files show whether the last answer is still true.

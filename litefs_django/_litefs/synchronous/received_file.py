@@ -1,6 +1,6 @@
 """Shared memory in which the primary's lease process publishes what other nodes have received. Commits wait for that.
 
-The file is in RUN_PATH. It consists of aligned 64-bit words, which are read and written atomically:
+The file is in RUN_PATH. It has these words (system/shared_words.py):
 
     0  format      FORMAT
     1  grant       number of the grant that the other words belong to; 0 if commits need not wait
@@ -15,14 +15,15 @@ After the primary has lost the lease, the words remain until its next grant, bec
 
 from __future__ import annotations
 
-import mmap
 import os
 import time
+from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
 
 from litefs_django._litefs.system.futex import Futexes
 from litefs_django._litefs.system.node_file import name_digest
+from litefs_django._litefs.system.shared_words import WORD_SIZE, map_words, private_words
 
 NAME = "received"
 FORMAT = 0x4C46_444A_0001_0052
@@ -30,7 +31,7 @@ FORMAT = 0x4C46_444A_0001_0052
 _FORMAT, _GRANT, _STATE, _FIRST = range(4)
 _COMPLETE = -1
 _DATABASES = 1022  # more than a cluster of LiteFS can have
-_SIZE = 8 * (_FIRST + 1 + 2 * _DATABASES)
+_WORD_COUNT = _FIRST + 2 * _DATABASES + 1
 
 
 class State(IntEnum):
@@ -39,6 +40,11 @@ class State(IntEnum):
     WAITING = 0  # other nodes have received it
     ALONE = 1  # none: only this node can be the primary
     REFUSING = 2  # cannot be met: there is no other node, and SYNCHRONOUS_MODE is "strict"
+
+
+# The words on a node without the file. They have no place for a database.
+_NO_FILE = private_words(_FIRST + 1)
+_NO_FILE[_STATE] = State.ALONE
 
 
 def _find(words: memoryview, database: str) -> int | None:
@@ -54,7 +60,7 @@ class ReceivedFileWriter:
     """Create the file if necessary. Running applications have mapped it, so it is never replaced."""
 
     def __init__(self, run_path: Path) -> None:
-        self._run_path = run_path
+        self._path = run_path / NAME
         self._map()
         self._words[_FORMAT] = FORMAT
 
@@ -66,15 +72,14 @@ class ReceivedFileWriter:
         self._words[_FORMAT] = FORMAT
 
     def _map(self) -> None:
-        descriptor = os.open(self._run_path / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             os.fchmod(descriptor, 0o644)
-            os.ftruncate(descriptor, _SIZE)
-            mapping = mmap.mmap(descriptor, _SIZE)
-            self._words = memoryview(mapping).cast("Q")
-            self._futexes = Futexes(mapping)
+            os.ftruncate(descriptor, _WORD_COUNT * WORD_SIZE)
         finally:
             os.close(descriptor)
+        self._words = map_words(self._path, _WORD_COUNT, is_writable=True)
+        self._futexes = Futexes(self._words)
 
     @property
     def grant(self) -> int:
@@ -118,42 +123,39 @@ class ReceivedFile:
     """
 
     def __init__(self, run_path: Path | None) -> None:
-        self._words: memoryview | None = None
+        self._words = _NO_FILE
         if run_path is not None:
-            with (run_path / NAME).open("rb") as file:
-                if os.fstat(file.fileno()).st_size >= _SIZE:
-                    mapping = mmap.mmap(file.fileno(), _SIZE, prot=mmap.PROT_READ)
-                    self._words = memoryview(mapping).cast("Q")
-                    self._futexes = Futexes(mapping)
-            if self._words is None or self._words[_FORMAT] != FORMAT:
+            with suppress(ValueError):  # the file is too short, which the check of the format reports
+                self._words = map_words(run_path / NAME, _WORD_COUNT, is_writable=False)
+            if self._words[_FORMAT] != FORMAT:
                 raise OSError(f"{run_path / NAME} has an unknown format")
+            self._futexes = Futexes(self._words)
 
     def grant(self) -> int:
         """Return the number of the current grant, or 0 if commits need not wait."""
-        return 0 if self._words is None else self._words[_GRANT]
+        return self._words[_GRANT]
 
     def state(self) -> State:
-        return State.ALONE if self._words is None else State(self._words[_STATE])
+        return State(self._words[_STATE])
 
     def has_received(self, database: str, txid: int) -> bool:
         """Return True if other nodes have received the database's transactions up to this TXID, or need not."""
         words = self._words
-        if words is None or words[_STATE] == State.ALONE:
+        if words[_STATE] == State.ALONE:
             return True
         at = _find(words, database)
         return at is not None and words[at + 1] >= txid
 
     def sleep(self, database: str, txid: int, seconds: float) -> None:
         """Sleep for less than a second, or until other nodes have received more. Return at once if they have `txid`."""
-        words = self._words
-        at = None if words is None else _find(words, database)
-        if words is None or at is None:
+        at = _find(self._words, database)
+        if at is None:
             time.sleep(seconds)
             return
-        seen = words[at + 1]
+        seen = self._words[at + 1]
         if seen < txid:
             self._futexes.wait(at + 1, seen, seconds)
 
     def is_complete(self, grant: int) -> bool:
         """Return True during and after a switchover that ends this grant, once other nodes have received everything."""
-        return self._words is not None and self._words[_COMPLETE] == grant
+        return self._words[_COMPLETE] == grant

@@ -15,7 +15,7 @@ def set_authorizers(connection: sqlite3.Connection, *temporary: Authorizer) -> N
     authorizers = [*permanent, *temporary]
 
     def authorize(*action: object) -> int:
-        is_allowed = all(each(*action) == sqlite3.SQLITE_OK for each in authorizers)
+        is_allowed = all(authorizer(*action) == sqlite3.SQLITE_OK for authorizer in authorizers)
         return sqlite3.SQLITE_OK if is_allowed else sqlite3.SQLITE_DENY
 
     connection.set_authorizer(authorize if authorizers else None)

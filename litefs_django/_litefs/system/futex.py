@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import mmap
 import platform
 import sys
 import time
 
 from litefs_django._litefs.system.file_lock import has_green_threads
+from litefs_django._litefs.system.shared_words import WORD_SIZE
 
 # The number of the system call, on the architectures that LiteFS is built for. Both are little-endian.
 _NUMBERS = {"x86_64": 202, "aarch64": 98}
@@ -18,7 +18,6 @@ _NUMBER = _NUMBERS.get(platform.machine()) if _IS_64_BIT else None
 _WAIT = 0
 _WAKE = 1
 _ALL = (1 << 31) - 1  # INT_MAX, as the number of sleepers to wake
-_WORD = 8  # bytes; the kernel compares the first four
 
 _Timespec = ctypes.c_long * 2
 _system_call = ctypes.CDLL(None, use_errno=True).syscall
@@ -26,27 +25,27 @@ _system_call.argtypes = ctypes.c_long, ctypes.c_void_p, ctypes.c_long, ctypes.c_
 
 
 class Futexes:
-    """The 64-bit words of a shared mapping, which may be read-only. It must not be closed."""
+    """The words of `map_words`, which may be read-only. The kernel compares only the first four bytes of each."""
 
-    def __init__(self, mapping: mmap.mmap) -> None:
+    def __init__(self, words: memoryview) -> None:
         # ctypes' from_buffer() refuses a read-only mapping. So fill a Py_buffer, whose first field is the address.
         view = (ctypes.c_void_p * 10)()
-        ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(mapping), view, 0)
+        ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(words.obj), view, 0)
         self._address = view[0] or 0
         ctypes.pythonapi.PyBuffer_Release(view)
         # The address is only valid while the mapping exists.
-        self._mapping = mapping
+        self._words = words
 
     def wait(self, word: int, seen: int, seconds: float) -> None:
         """Sleep for less than a second, or until `wake`. Return at once if the word is no longer `seen`."""
         # With gevent or eventlet, the system call would stop all threads.
         if _NUMBER is not None and not has_green_threads():
             timeout = _Timespec(0, int(seconds * 1e9))
-            result = _system_call(_NUMBER, self._address + _WORD * word, _WAIT, seen & 0xFFFF_FFFF, timeout)
+            result = _system_call(_NUMBER, self._address + WORD_SIZE * word, _WAIT, seen & 0xFFFF_FFFF, timeout)
             if result == 0 or ctypes.get_errno() in (errno.EAGAIN, errno.EINTR, errno.ETIMEDOUT):
                 return
         time.sleep(seconds)
 
     def wake(self, word: int) -> None:
         if _NUMBER is not None:
-            _system_call(_NUMBER, self._address + _WORD * word, _WAKE, _ALL, None)
+            _system_call(_NUMBER, self._address + WORD_SIZE * word, _WAKE, _ALL, None)

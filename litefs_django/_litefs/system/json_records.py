@@ -85,7 +85,7 @@ def _reader(hint: Any) -> _Reader:
 
 def _read_inside(origin: object, read: _Reader, value: Any) -> Any:
     if origin in (Mapping, dict):
-        return {key: read(each) for key, each in dict(value).items()}
+        return {key: read(item) for key, item in dict(value).items()}
     if origin in (Sequence, list):
         return list(map(read, value))
     return None if value is None else read(value)  # X | None

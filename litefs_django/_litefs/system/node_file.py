@@ -1,8 +1,7 @@
 """The node file: shared memory through which the supervisor informs this machine's database connections.
 
-The file is in RUN_PATH. The supervisor and the lease process write it, and connections map it. It is never truncated
-(readers would get SIGBUS); a new supervisor replaces it with a new file. It consists of aligned 64-bit words, which are
-read and written atomically:
+The file is in RUN_PATH. The supervisor and the lease process write it, and connections map it. A new supervisor
+replaces it with a new file. It has these words (shared_words.py):
 
     0  format              FORMAT; readers reject any other
     1  heartbeat           time of the supervisor's last heartbeat
@@ -28,13 +27,13 @@ A supervisor of format 5 or older writes fewer words. Readers reject its file, t
 from __future__ import annotations
 
 import hashlib
-import mmap
 import os
-import struct
 import time
 from functools import lru_cache, partial
 from ipaddress import IPv4Address
 from pathlib import Path
+
+from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 NAME = "node"
 FORMAT = 0x4C46_444A_0007_0050  # "LFDJ", version 7, at least 80 bytes
@@ -51,7 +50,6 @@ ACCESS_HINT = (
 )
 
 _WORD_COUNT = 13
-_WORDS = struct.Struct(f"={_WORD_COUNT}Q")
 
 # The index of each word.
 _FORMAT = 0
@@ -91,7 +89,21 @@ def is_litefs_up(generation: int | None) -> bool:
     return generation is not None and generation % 2 == 0
 
 
-class NodeFileWriter:
+class _Writer:
+    """The words that the lease process writes with Raft, and the supervisor otherwise."""
+
+    _words: memoryview
+
+    def set_waiting_since(self, since: int) -> None:
+        """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
+        self._words[_WAITING] = since
+
+    def set_deadline(self, deadline: float) -> None:
+        """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
+        self._words[_DEADLINE] = int(deadline * 1e9)
+
+
+class NodeFileWriter(_Writer):
     """Create the node file, with LiteFS down, and write the supervisor's words.
 
     Generations start at the current time, so that each supervisor has its own. `litefs_address` is the IPv4
@@ -101,29 +113,25 @@ class NodeFileWriter:
     def __init__(self, run_path: Path, litefs_address: str = "0.0.0.0:0") -> None:
         self.path = run_path / NAME
         host, _, port = litefs_address.partition(":")
-        words = [0] * _WORD_COUNT
+        words = private_words(_WORD_COUNT)
         words[_FORMAT] = FORMAT
         words[_BEAT] = boottime_ns()
         words[_GENERATION] = boottime_ns() | 1  # odd, because LiteFS is down
         words[_ADDRESS] = int(IPv4Address(host)) << 16 | int(port)
-        self._words = self._create(_WORDS.pack(*words))
+        self._create(words)
 
-    def _create(self, content: bytes) -> memoryview:
+    def _create(self, words: memoryview) -> None:
+        """Replace the file at once, so that no reader sees a part of it."""
         temporary = self.path.with_name(f".{NAME}.{os.getpid()}")
-        descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
-        try:
-            os.fchmod(descriptor, 0o644)
-            os.write(descriptor, content)
-            words = memoryview(mmap.mmap(descriptor, _WORDS.size)).cast("Q")
-        finally:
-            os.close(descriptor)
+        write_words(temporary, words, 0o644)
+        mapped = map_words(temporary, is_writable=True)
         temporary.rename(self.path)
-        return words
+        self._words = mapped
 
     def create_again(self) -> None:
         """Replace a file that was removed, with LiteFS down. Then restart LiteFS and the lease process."""
         self.mark_mount_down()
-        self._words = self._create(self._words.tobytes())
+        self._create(self._words)
 
     def beat(self) -> None:
         """Write the heartbeat. Call this every HEARTBEAT seconds."""
@@ -167,14 +175,6 @@ class NodeFileWriter:
         self._words[_GENERATION] |= 1
         self.beat()
 
-    def set_waiting_since(self, since: int) -> None:
-        """Write the same word as NodeFileLeaseWriter.set_waiting_since, for nodes without a lease process."""
-        self._words[_WAITING] = since
-
-    def set_deadline(self, deadline: float) -> None:
-        """Write the same word as NodeFileLeaseWriter.set_deadline, with Consul."""
-        self._words[_DEADLINE] = int(deadline * 1e9)
-
     def set_role(self, *, is_primary: bool) -> None:
         """Make the connections of the other role stale."""
         was_primary = self._words[_ROLE_CHANGES] % 2 == 1
@@ -195,20 +195,15 @@ class NodeFileWriter:
         self.path.unlink(missing_ok=True)
 
 
-class NodeFileLeaseWriter:
+class NodeFileLeaseWriter(_Writer):
     """Write the lease process's words. Raise OSError without a node file."""
 
     def __init__(self, run_path: Path) -> None:
-        with (run_path / NAME).open("r+b") as file:
-            self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+        self._words = map_words(run_path / NAME, is_writable=True)
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""
         return bool(self._words[_STOPPING])
-
-    def set_deadline(self, deadline: float) -> None:
-        """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
-        self._words[_DEADLINE] = int(deadline * 1e9)
 
     def set_holder(self, node: str | None) -> None:
         self._words[_HOLDER] = 0 if node is None else name_digest(node)
@@ -225,10 +220,6 @@ class NodeFileLeaseWriter:
             self._words[_VOTING] &= ~_IS_UNCONFIRMED
         else:
             self._words[_VOTING] |= _IS_UNCONFIRMED
-
-    def set_waiting_since(self, since: int) -> None:
-        """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
-        self._words[_WAITING] = since
 
     def set_history(self, grant: int) -> None:
         """Write the number of the last grant whose history the databases share."""
@@ -347,8 +338,7 @@ class NodeFile:
 
     def _open(self) -> memoryview | None:
         try:
-            with self.path.open("rb") as file:
-                words = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("Q")
+            words = map_words(self.path, is_writable=False)
         except (OSError, ValueError, TypeError):  # TypeError: not a number of words
             return None
         return words if words[_FORMAT] == FORMAT and len(words) >= _WORD_COUNT else None

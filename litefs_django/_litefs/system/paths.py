@@ -1,4 +1,4 @@
-"""A test for files that works the same in all versions of Python, and private directories in a shared one."""
+"""Checks of paths: whether a file exists, and whether a directory in a place like /tmp is private."""
 
 from __future__ import annotations
 

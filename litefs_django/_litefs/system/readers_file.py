@@ -1,6 +1,6 @@
 """Shared memory in which LiteFS's side and this machine's readers agree on when new reads wait.
 
-The file is in RUN_PATH. Unlike the node file, the application writes it, too. It consists of aligned 64-bit words:
+The file is in RUN_PATH. Unlike the node file, the application writes it, too. It has these words (shared_words.py):
 
     0  urgent since      the cluster's writes have been waiting for this node's LiteFS since then; 0 if they do not
     1  wanted until      a request to LiteFS needs its lock until then, at most
@@ -11,42 +11,35 @@ Times are CLOCK_BOOTTIME in ns. replication/DESIGN.md explains the rule.
 
 from __future__ import annotations
 
-import mmap
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from litefs_django._litefs.system import node_file
+from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 NAME = "readers"
 # Seconds. New reads wait for shorter ones to end. Longer ones are not waited for, but may be canceled.
 LONG_READ = 1.5
 
-_URGENT_SINCE, _WANTED_UNTIL, _FUTILE_UNTIL = range(3)
-_SIZE = 3 * 8
+_WORD_COUNT = 3
+_URGENT_SINCE, _WANTED_UNTIL, _FUTILE_UNTIL = range(_WORD_COUNT)
 
 
 def reset(run_path: Path) -> None:
-    """Create the file, or set its words to 0. It is never truncated, because readers would get SIGBUS."""
-    descriptor = os.open(run_path / NAME, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666)
-    try:
-        os.fchmod(descriptor, 0o666)  # other users cannot enter RUN_PATH
-        os.write(descriptor, bytes(_SIZE))
-    finally:
-        os.close(descriptor)
+    """Create the file, or set its words to 0."""
+    write_words(run_path / NAME, private_words(_WORD_COUNT), 0o666)  # other users cannot enter RUN_PATH
 
 
 class ReadersFile:
-    """A supervisor of format 6 creates no file. `is_shared` is False then, and the values stay private."""
+    """The mapped file. A supervisor of format 6 creates none: then `is_shared` is False, and the words are private."""
 
     def __init__(self, run_path: Path) -> None:
         try:
-            with (run_path / NAME).open("r+b") as file:
-                self._words = memoryview(mmap.mmap(file.fileno(), _SIZE)).cast("Q")
+            self._words = map_words(run_path / NAME, _WORD_COUNT, is_writable=True)
             self.is_shared = True
         except (FileNotFoundError, PermissionError, ValueError):  # ValueError: the file is just being created
-            self._words = memoryview(bytearray(_SIZE)).cast("Q")
+            self._words = private_words(_WORD_COUNT)
             self.is_shared = False
 
     @property

@@ -36,8 +36,7 @@ def _load_libc() -> ctypes.CDLL:
 
 def create_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory. Raise OSError."""
-    libc = _load_libc()
-    return _checked(libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+    return _checked(_load_libc().memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def exchange_files(one: Path, other: Path) -> None:
@@ -50,8 +49,7 @@ def exchange_files(one: Path, other: Path) -> None:
 
 def unmount_by_force(path: Path) -> None:
     """Do what `umount --force --lazy` does. Raise OSError."""
-    libc = _load_libc()
-    _checked(libc.umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH | _UMOUNT_NOFOLLOW))
+    _checked(_load_libc().umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH | _UMOUNT_NOFOLLOW))
 
 
 def unmount_lazily(path: Path) -> None:

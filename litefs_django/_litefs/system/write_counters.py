@@ -1,17 +1,18 @@
 """Shared memory in which the writers of a database report their progress and failures to the supervisor.
 
-The file is in RUN_PATH. The holder of the writer lock or the commit lock writes it. It consists of aligned 64-bit
-words, in the order of the fields of `WriteCounts`.
+The file is in RUN_PATH. The holder of the writer lock or the commit lock writes it. Its words (shared_words.py) are the
+fields of `WriteCounts`.
 """
 
 from __future__ import annotations
 
-import mmap
 import os
 import struct
 import threading
 from pathlib import Path
 from typing import NamedTuple
+
+from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 SUFFIX = ".writes"
 
@@ -34,8 +35,9 @@ class WriteCounts(NamedTuple):
     ignoring: int = 0
 
 
-_WORDS = struct.Struct("=6Q")
-_TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION, _IGNORING = range(6)
+_WORD_COUNT = len(WriteCounts._fields)
+_WORDS = struct.Struct(f"={_WORD_COUNT}Q")
+_TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION, _IGNORING = range(_WORD_COUNT)
 
 
 def writes_path(run_path: Path, database: str) -> Path:
@@ -43,13 +45,8 @@ def writes_path(run_path: Path, database: str) -> Path:
 
 
 def reset(path: Path) -> None:
-    """Create the file, or set its words to 0. It is never truncated, because writers would get SIGBUS."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666)
-    try:
-        os.fchmod(descriptor, 0o666)  # other users cannot enter RUN_PATH
-        os.write(descriptor, bytes(_WORDS.size))
-    finally:
-        os.close(descriptor)
+    """Create the file, or set its words to 0."""
+    write_words(path, private_words(_WORD_COUNT), 0o666)  # other users cannot enter RUN_PATH
 
 
 def read(path: Path) -> WriteCounts:
@@ -67,13 +64,12 @@ class WriteCounters:
 
     def __init__(self, path: Path) -> None:
         try:
-            with path.open("r+b") as file:
-                # The supervisor may be just creating the file.
-                if os.fstat(file.fileno()).st_size < _WORDS.size:
-                    file.truncate(_WORDS.size)
-                self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
-        except (FileNotFoundError, PermissionError):
-            self._words = memoryview(bytearray(_WORDS.size)).cast("Q")
+            # The supervisor may be just creating the file.
+            if path.stat().st_size < _WORDS.size:
+                os.truncate(path, _WORDS.size)
+            self._words = map_words(path, _WORD_COUNT, is_writable=True)
+        except (FileNotFoundError, PermissionError, ValueError):  # ValueError: it has just been replaced
+            self._words = private_words(_WORD_COUNT)
 
     def begin_statement(self) -> None:
         self._words[_STATEMENTS] += 1

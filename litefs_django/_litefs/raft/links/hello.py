@@ -62,50 +62,32 @@ def without_times(message: Message) -> Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """A node's settings and state, which it sends to all others.
+    """A node's settings and state, which it sends to all others. Older releases may not send fields with a default."""
 
-    - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
-    - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
-    - `is_voting`: False until it may vote and campaign
-    - `positions`: of its databases, so that the most advanced node takes the free lease; None without LiteFS's answer
-    - `grants`: State.grants when the positions were read, which shows if they are outdated; NOT_ANNOUNCED before that
-    - `in_sync`: the newest record that it has stored
-    - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
-      the primary, or leaves that to another one (DataReports.declines_standby_role)
-    - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
-    - `unawaited`: the replicas whose confirmations it does not wait for
-    - `awaited`: the replicas for which its commits wait, because it has too few standbys
-    - `successor`: the node to which it is handing its role, while its commits are blocked
-    - `waits_for_readers`: True if its LiteFS can do nothing until the reads on its machine have ended
-    - `lacks_data`: True if it has found that it may not take the free lease with its data
-    - `is_disk_full`: True if it has no space for transactions
-    - `lease_left`: seconds until the deadline of its last lease
-    - `is_allowed`: True if it may take the free lease with these `positions`
-    - `priority`: its PRIORITY
-    - `distances`: seconds of a round trip to each node; `sent` and `echoes` measure them (distances.py)
-    """
-
-    nodes: Sequence[str]
+    nodes: Sequence[str]  # the names in NODES
     member_list: MemberList
-    ttl: float
+    ttl: float  # LEASE_TTL, in seconds
     cluster_id: str
-    term: int
-    has_vote_record: bool
-    is_voting: bool = True
-    positions: Txids | None = None
-    grants: int = NOT_ANNOUNCED
-    in_sync: InSync = NO_RECORD
+    term: int  # from the Raft file
+    has_vote_record: bool  # False if that file may be lost
+    is_voting: bool = True  # False until the node may vote and campaign
+    positions: Txids | None = None  # of its databases, for the election; None if its LiteFS does not answer
+    grants: int = NOT_ANNOUNCED  # State.grants when `positions` were read, which shows if they are outdated
+    in_sync: InSync = NO_RECORD  # the newest record that it has stored
+    # The positions ("TXID/checksum") of its databases, about once per second. None for a node that cannot become the
+    # primary, or leaves that to another one (DataReports.declines_standby_role).
     copies: Mapping[str, str] | None = None
-    is_synchronous: bool = False
-    unawaited: tuple[str, ...] = ()
-    awaited: tuple[str, ...] = ()
-    successor: str = ""
-    waits_for_readers: bool = False
-    lacks_data: bool = False
-    is_disk_full: bool = False
-    lease_left: float = field(default=0.0, compare=False)
-    is_allowed: bool = False
-    priority: int = DEFAULT_PRIORITY
+    is_synchronous: bool = False  # True if it needs confirmations while it is the primary (synchronous/receipts.py)
+    unawaited: tuple[str, ...] = ()  # the replicas whose confirmations it does not wait for
+    awaited: tuple[str, ...] = ()  # the replicas for which its commits wait, because it has too few standbys
+    successor: str = ""  # the node to which it is handing its role, while its commits are blocked
+    waits_for_readers: bool = False  # True if its LiteFS can do nothing until the reads on its machine have ended
+    lacks_data: bool = False  # True if it has found that it may not take the free lease with its data
+    is_disk_full: bool = False  # True if it has no space for transactions
+    lease_left: float = field(default=0.0, compare=False)  # seconds until the deadline of its last lease
+    is_allowed: bool = False  # True if it may take the free lease with its `positions`
+    priority: int = DEFAULT_PRIORITY  # its PRIORITY
+    # The seconds of a round trip to each node. `sent` and `echoes` measure them (distances.py).
     distances: Mapping[str, float] = field(default_factory=dict, compare=False)
     sent: float | None = field(default=None, compare=False)
     echoes: Mapping[str, float] = field(default_factory=dict, compare=False)

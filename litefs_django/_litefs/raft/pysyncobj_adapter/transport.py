@@ -131,7 +131,10 @@ class MemberCallbacks(Protocol):
 
 
 class LeaseTransport(Transport):
-    """All methods run within or between Raft's steps, but `say_hello` is thread-safe. A node's id is its name."""
+    """Passes messages between PySyncObj and the connections, and handles the hellos. A node's id is its name.
+
+    All methods run within or between Raft's steps, but `say_hello` is thread-safe.
+    """
 
     def __init__(self, sync_obj: Any, self_node: Node, other_nodes: set[Node]) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
@@ -232,13 +235,13 @@ class LeaseTransport(Transport):
             self._on_hello(node, message)
         elif node in self.greeted and message["type"] == "members":
             self._owner.membership.on_wanted_list(MemberList.read(message))
-        elif node in self.greeted and self._accepts(node, message):
+        elif node in self.greeted and self._screen(node, message):
             self._onMessageReceived(node, message)
             if message["type"] == "next_node_idx" and message.get("success"):
                 self._last_answers[node] = message
 
-    def _accepts(self, node: Node, message: Message) -> bool:
-        """Return True if PySyncObj may process the message. Remove the entries that it must not get again."""
+    def _screen(self, node: Node, message: Message) -> bool:
+        """Remove the entries that PySyncObj must not get again. Return False if it must not get the message."""
         if message["type"] == "request_vote":
             may_vote = self._owner.membership.try_to_admit()
             return may_vote and tuple(message["member_list"]) >= self._owner.member_list.order

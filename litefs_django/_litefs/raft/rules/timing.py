@@ -202,8 +202,8 @@ class VotePermission:
         """True while `on_caught_up` would make a difference."""
         return not self.has_vote_record and not self._has_caught_up
 
-    def may_vote(self, now: float) -> bool:
-        """Return True if the node may vote. Once True, it stays True while the node is a member."""
+    def try_to_admit(self, now: float) -> bool:
+        """Update `is_admitted`, and return it. Once True, it stays True while the node is a member."""
         if not self.is_member:
             self.is_admitted = False
         elif not self.is_admitted:

@@ -244,7 +244,7 @@ def test_lost_entries_are_an_error_only_from_the_current_leader(follower: Follow
 
 def test_answer_of_another_term_is_ignored(follower: Follower) -> None:
     term = follower.raft.raftCurrentTerm
-    accepts, leader = follower.raft.transport._accepts, follower.new
+    accepts, leader = follower.raft.transport._screen, follower.new
     assert [accepts(leader, refusal(term + later, 1)) for later in (0, 1)] == [True, False]
 
 

@@ -41,16 +41,16 @@ def test_restarted_node_votes_once_forgotten_leases_have_expired() -> None:
     restarted = admission(has_vote_record=True)
     restarted.on_hello("web2", 5, has_vote_record=True)
     restarted.on_caught_up()
-    assert not restarted.may_vote(LEASES_EXPIRED - 0.01)
-    assert restarted.may_vote(LEASES_EXPIRED)
+    assert not restarted.try_to_admit(LEASES_EXPIRED - 0.01)
+    assert restarted.try_to_admit(LEASES_EXPIRED)
 
 
 def test_new_nodes_vote_once_all_are_known_to_be_empty() -> None:
     first = admission()
     first.on_hello("web2", 0, has_vote_record=False)
-    assert not first.may_vote(START)
+    assert not first.try_to_admit(START)
     first.on_hello("web3", 0, has_vote_record=False)
-    assert first.may_vote(START)
+    assert first.try_to_admit(START)
 
 
 def test_new_node_votes_after_another_new_node_has_voted() -> None:
@@ -58,18 +58,18 @@ def test_new_node_votes_after_another_new_node_has_voted() -> None:
     second.on_hello("web2", 0, has_vote_record=False)
     second.on_hello("web2", 1, has_vote_record=True)
     second.on_hello("web3", 0, has_vote_record=False)
-    assert second.may_vote(START)
+    assert second.try_to_admit(START)
 
 
 def test_single_node_votes_at_once() -> None:
-    assert admission(peers=()).may_vote(START)
+    assert admission(peers=()).try_to_admit(START)
 
 
 def test_node_without_a_raft_file_waits_for_a_leader_if_a_member_is_missing() -> None:
     """The missing member may have received a vote of this node."""
     replaced = admission()
     replaced.on_hello("web2", 7, has_vote_record=True)
-    assert not replaced.may_vote(LEASES_EXPIRED + 1000)
+    assert not replaced.try_to_admit(LEASES_EXPIRED + 1000)
     status = replaced.status(START)
     assert (status.reason, status.missing) == (VoteReason.WAITING_FOR_MEMBERS, ("web3",))
     assert status.text == "The first start needs all nodes, or a leader. Waiting for web3."
@@ -77,38 +77,38 @@ def test_node_without_a_raft_file_waits_for_a_leader_if_a_member_is_missing() ->
     assert status.reason is VoteReason.MEMBERS_LOST
     assert "--bootstrap" in status.text
     replaced.on_caught_up()
-    assert replaced.may_vote(LEASES_EXPIRED)
+    assert replaced.try_to_admit(LEASES_EXPIRED)
 
 
 def test_caught_up_node_still_waits_until_forgotten_leases_have_expired() -> None:
     replaced = admission()
     replaced.on_hello("web2", 7, has_vote_record=True)
     replaced.on_caught_up()
-    assert not replaced.may_vote(LEASES_EXPIRED - 0.01)
+    assert not replaced.try_to_admit(LEASES_EXPIRED - 0.01)
 
 
 def test_new_nodes_join_a_single_node_once_all_are_heard() -> None:
     added = admission()
     added.on_hello("web2", 0, has_vote_record=False)
     added.on_hello("web3", 7, has_vote_record=True)
-    assert not added.may_vote(LEASES_EXPIRED - 0.01)
-    assert added.may_vote(LEASES_EXPIRED)
+    assert not added.try_to_admit(LEASES_EXPIRED - 0.01)
+    assert added.try_to_admit(LEASES_EXPIRED)
     assert added.term == 7
 
 
 def test_bootstrap_counts_missing_members_as_empty() -> None:
     first = admission(is_bootstrap=True)
     first.on_hello("web2", 0, has_vote_record=False)
-    assert not first.may_vote(START + BOOTSTRAP_DELAY - 0.01)
-    assert first.may_vote(START + BOOTSTRAP_DELAY)
+    assert not first.try_to_admit(START + BOOTSTRAP_DELAY - 0.01)
+    assert first.try_to_admit(START + BOOTSTRAP_DELAY)
 
 
 def test_bootstrap_has_no_effect_if_a_member_has_voted() -> None:
     first = admission(is_bootstrap=True)
     first.on_hello("web2", 7, has_vote_record=True)
-    assert not first.may_vote(LEASES_EXPIRED - 0.01)
+    assert not first.try_to_admit(LEASES_EXPIRED - 0.01)
     assert first.status(START).text.endswith("votes in 3.3 s.")
-    assert first.may_vote(LEASES_EXPIRED)
+    assert first.try_to_admit(LEASES_EXPIRED)
 
 
 def test_status_of_a_node_that_is_not_connected() -> None:
@@ -121,9 +121,9 @@ def test_voting_node_continues_to_vote() -> None:
     first = admission()
     for peer in PEERS:
         first.on_hello(peer, 0, has_vote_record=False)
-    assert first.may_vote(START)
+    assert first.try_to_admit(START)
     first.on_hello("web2", 1, has_vote_record=True)
-    assert first.may_vote(START)
+    assert first.try_to_admit(START)
     assert first.status(START).is_voting
 
 
