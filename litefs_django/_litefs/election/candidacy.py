@@ -91,7 +91,7 @@ class Candidacy:
         return None
 
     def on_change(self) -> None:
-        """Call this after each change of the replicated state or the peers."""
+        """Announce the positions once the lease is free. Call this after each change of the state or the peers."""
         # Wake those who wait now. Later calls of `wait_for_change` need an event that is not set.
         self._changed.set()
         self._changed = asyncio.Event()

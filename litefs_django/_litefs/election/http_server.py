@@ -26,7 +26,7 @@ class Request(NamedTuple):
 
 
 class Response(NamedTuple):
-    """`text` is JSON if the status is 200."""
+    """A handler's response. Its `text` is JSON if the status is 200."""
 
     text: str = ""
     status: int = 200
@@ -57,7 +57,7 @@ async def _serve_connection(reader: asyncio.StreamReader, writer: asyncio.Stream
 
 
 async def _read_request(reader: asyncio.StreamReader) -> Request | None:
-    """Return None for an invalid request. Both clients send the length of each body."""
+    """Return the next request; None if it is invalid. Both clients send the length of each body."""
     try:
         head = await reader.readuntil(b"\r\n\r\n")
         first, *lines = head.decode().strip().split("\r\n")

@@ -95,7 +95,7 @@ class LeaseService:
         return lease if lease and self.member.state.holds(lease.session, lease.grant) else None
 
     def on_change(self) -> None:
-        """Call this in the event loop after each change of the replicated state or the peers."""
+        """End the replication and the deadline of a past grant. Call this after each change of the state or peers."""
         self.candidacy.on_change()
         lease = self.member.state.lease
         holder = None if lease is None else (lease.node, lease.grant)
@@ -178,6 +178,7 @@ class LeaseService:
         return await self._get_lease(command)
 
     async def _acquire_free_lease(self, session: str, value: str) -> Outcome:
+        """Acquire the lease if this node has the newest data, and no better node takes it."""
         member = self.member
         candidacy = self.candidacy
         state = member.state
@@ -213,6 +214,7 @@ class LeaseService:
         return self.member.times.confirmation(self.member.commit_time)
 
     async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
+        """Propose the command. LiteFS gets DONE only once the grant is confirmed, and its start is stored."""
         session = command.session
         # The deadline counts from the proposal, which is before any node starts its expiry timer.
         proposed = now()

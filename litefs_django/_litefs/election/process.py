@@ -253,7 +253,7 @@ class _Services:
         return 0
 
     def _start(self, stack: AsyncExitStack, work: Coroutine[Any, Any, None]) -> None:
-        """Run this until the process ends. An error ends the process."""
+        """Start a task that `stack` cancels. An error in the task ends the process."""
         stack.callback(self._tasks.start(work).cancel)
 
     def _call_in_loop(self, callback: Callable[[], object]) -> None:

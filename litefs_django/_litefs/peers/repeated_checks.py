@@ -46,7 +46,7 @@ class RepeatedChecks:
         return answer
 
     def _ask_on_idle(self, check: str, timeout: float) -> Answer | None:
-        """Return None if no connection is idle, or if it turns out to be closed."""
+        """Ask on an idle connection. Return None if there is none, or if it turns out to be closed."""
         try:
             connection, expires = self._idle.popleft()
         except IndexError:

@@ -9,7 +9,7 @@ from typing import Self
 
 
 class ChangeStatus(Enum):
-    """The values are the keys in the JSON."""
+    """The progress of a change. The values are the keys in the JSON."""
 
     REJECTED = "error"  # the change is impossible
     DONE = "done"  # a majority has stored it
@@ -19,7 +19,7 @@ class ChangeStatus(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ChangeResult:
-    """`message` is for the admin."""
+    """The status of a change, with a message for the admin."""
 
     status: ChangeStatus
     message: str = ""

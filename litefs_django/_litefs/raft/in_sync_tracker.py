@@ -85,12 +85,12 @@ class InSyncTracker:
         self.member.reports.stored_record = self._file.record
 
     def on_change(self) -> None:
-        """Call this after each change of the replicated state."""
+        """Wake `keep_storing` for a newer record. Call this after each change of the replicated state."""
         if self.member.state.in_sync.version > self._file.record.version:
             self._has_changed.set()
 
     async def keep_storing(self) -> None:
-        """Run this beside `run`, which can wait for LiteFS. Commits wait for the record."""
+        """Store each new record. This is a task of its own: commits wait for it, and `run` can wait for LiteFS."""
         while True:
             await self._store()
             await self._has_changed.wait()

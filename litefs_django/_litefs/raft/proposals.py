@@ -20,12 +20,12 @@ async def wait_for_leader(member: LocalMember, timeout: float = ANSWER / 2) -> N
         await asyncio.sleep(_PAUSE)
 
 
-async def hand_over_leadership(member: LocalMember, timeout: float = ANSWER / 2) -> None:
+async def hand_over_leadership(member: LocalMember) -> None:
     """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
     if member.raft_leader != member.name:
         return
     member.placement.leave()
-    until = now() + timeout
+    until = now() + ANSWER / 2
     while member.placement.next_leader and member.raft_leader not in member.peers and now() < until:
         await asyncio.sleep(_PAUSE)
 

@@ -38,7 +38,7 @@ class OwnEvents:
         self._loop.wake()
 
     def set_primary(self, is_primary: bool) -> None:
-        """With True, stop reading the events: a primary receives no transactions, and each commit is an event."""
+        """Pause the reading while this node is the primary: it receives nothing, and each commit is an event."""
         if is_primary:
             self._pending.role = LiteFSRole.PRIMARY
             self._is_replica.clear()

@@ -67,6 +67,7 @@ class LockWatch:
             self._loop.wake()
 
     def _check(self) -> None:
+        """Ask LiteFS if that is necessary, record the result, and set the time of the next check."""
         # After an error, the next check must not wait for an event.
         self._loop.interval = _LONGEST
         need = self.find_need()
@@ -85,10 +86,10 @@ class LockWatch:
             self._waited_at = time.monotonic()
         self.on_result(is_watching and time.monotonic() < self._waited_at + _AFTERMATH)
         if is_watching:
-            # Ask less and less often: a node can be without a primary for hours.
+            # The pause is a share of the time since the last event: a node can be without a primary for hours.
             elapsed = time.monotonic() - self._woken_at
-            slowing = 100 if is_waiting else 10
-            self._loop.interval = min(max(_SHORTEST, elapsed / slowing), _LONGEST)
+            share = 0.01 if is_waiting else 0.1
+            self._loop.interval = min(max(_SHORTEST, share * elapsed), _LONGEST)
         else:
             self._watch_transactions(readers_file)
 

@@ -88,8 +88,8 @@ class Relay:
         self._endpoints = {node: _host_and_port(address) for node, address in self.nodes.items()}
         self._listening = self.identity.server_context()
         self._connecting = {name: self.identity.client_context(name) for name in (REPLICATION, RAFT, SPARE)}
-        self._litefs = LocalLiteFS(self.litefs, self.silence)
-        self._services = {API: self._litefs.serve_api, CONTROL: self._serve_control, **self.services}
+        self._own_litefs = LocalLiteFS(self.litefs, self.silence)
+        self._handlers = {API: self._own_litefs.serve_api, CONTROL: self._serve_control, **self.services}
         self._listeners: list[socket.socket] = []
         self._tasks = BackgroundTasks()
         self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in self.nodes}
@@ -197,11 +197,11 @@ class Relay:
         try:
             protocol = await self._wait_for_protocol(peer)
             if protocol == REPLICATION:
-                await self._serve_replication(self._name, peer, self._litefs.connect)
+                await self._serve_replication(self._name, peer, self._own_litefs.connect)
             elif protocol == RAFT:
                 await self.serve_raft(peer.node, peer.reader, peer.writer)
-            elif protocol in self._services:
-                await self._services[protocol](peer)
+            elif protocol in self._handlers:
+                await self._handlers[protocol](peer)
         except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
             # The request is invalid, or the connection is lost.
             pass
@@ -298,6 +298,7 @@ class Relay:
                 await asking.discard_rest()
 
     async def _connect(self, holder: str, asking: Connection, dial: Callable[[], Awaitable[Connection]]) -> None:
+        """Dial the holder's LiteFS, and carry the stream until it ends."""
         try:
             async with asyncio.timeout(self.silence):
                 answering = await dial()
@@ -348,7 +349,7 @@ class Relay:
         self, source: Connection, sink: Connection, observer: ConnectionObserver | None = None, *, is_own: bool = False
     ) -> None:
         """Forward the source's data until its end, then close the sink. `is_own`: the source is this node's LiteFS."""
-        read = partial(self._litefs.read_stream, source.reader) if is_own else None
+        read = partial(self._own_litefs.read_stream, source.reader) if is_own else None
         await pump(source.reader, sink.writer, observer, read)
         if observer is not None and not is_own:
             # `_deliver_rest` ends the other direction.

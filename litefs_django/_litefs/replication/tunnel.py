@@ -61,6 +61,7 @@ class TunnelEntrance:
                 path.unlink()
 
     async def _accept(self, node: str) -> None:
+        """Listen on the socket for this node, until this task is canceled."""
         path = socket_path(self._run_path, node)
         try:
             listener = unix_socket.listen(path)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from litefs_django._litefs.databases.positions import Position, Positions, format_positions, parse_positions
 from litefs_django._litefs.databases.transaction_files import all_ltx_files, history_contains
@@ -44,6 +44,11 @@ VERSION = 1
 _RETRY = 0.1
 _MAX_RETRY = 1.0
 _ANSWER_TIMEOUT = 1.0
+
+
+class _OwnStart(NamedTuple):
+    positions: Positions
+    grants: int  # State.grants
 
 
 class UnreplicatedSaver:
@@ -106,7 +111,7 @@ class UnreplicatedSaver:
             write_atomically(self._own_start, json.dumps({"version": VERSION, "grants": grants, "positions": texts}))
 
     def on_change(self, state: State) -> None:
-        """Call this after each change of the lease."""
+        """Begin the steps for a new grant. Call this after each change of the lease."""
         lease = state.lease
         if lease is None or lease.grant == self._last_grant:
             return
@@ -159,20 +164,21 @@ class UnreplicatedSaver:
         files = all_ltx_files(self._data_path)
         if not any(ltx.last for ltx in files.values()):
             write_atomically(self._incomplete, "")
-        own_start, own_grants = self._read_own_start()
+        own = self._read_own_start()
         followed = self._read_followed()
-        if own_start is not None:
+        if own is not None:
             # Without a log on disk the grants count from 0 again once all nodes have restarted.
-            has_restarted = lease.grant <= own_grants
+            has_restarted = lease.grant <= own.grants
             others = [start for start in starts if start.node != self._name]
-            later = [start for start in others if start.grant > own_grants or has_restarted]
+            later = [start for start in others if start.grant > own.grants or has_restarted]
+        elif followed == _as_followed(lease):
+            return []
         else:
             last = followed.get("grant", lease.grant)
             later = [start for start in starts if start.grant == lease.grant or last < start.grant < lease.grant]
-        if own_start is None and followed == _as_followed(lease):
-            return []
-        positions = [parse_positions(start.positions) for start in later]
-        return unreplicated.save(self._data_path, files, unreplicated.last_shared_txids(files, own_start, positions))
+        later_starts = [parse_positions(start.positions) for start in later]
+        shared = unreplicated.last_shared_txids(files, own.positions if own else None, later_starts)
+        return unreplicated.save(self._data_path, files, shared)
 
     def _copy_databases(self, saved: list[Path], grant: int) -> None:
         """Copy each database into the directory of its saved transactions. Stop if another grant begins."""
@@ -197,17 +203,17 @@ class UnreplicatedSaver:
                 write_atomically(self._followed, json.dumps(_as_followed(lease)))
         return exists(self._own_start) or self.is_incomplete() or bool(unreplicated.saved_databases(self._data_path))
 
-    def _read_own_start(self) -> tuple[dict[str, Position] | None, int]:
-        """Return the positions, None if there are none, and State.grants. Raise OSError or ValueError."""
+    def _read_own_start(self) -> _OwnStart | None:
+        """Return what `store_own_start` has stored, if anything. Raise OSError or ValueError."""
         try:
             content = json.loads(self._own_start.read_text("utf-8"))
         except FileNotFoundError:
-            return None, 0
+            return None
         if content["version"] != VERSION:
             raise ValueError(
                 f"{self._own_start} has version {content['version']!r}, litefs_django supports version {VERSION}"
             )
-        return parse_positions(content["positions"]), content["grants"]
+        return _OwnStart(parse_positions(content["positions"]), content["grants"])
 
     def _read_followed(self) -> dict[str, Any]:
         """Return the grant that this node followed last; {} if unknown."""

@@ -119,7 +119,7 @@ class ReceiptSender:
             self._send()
 
     def on_change(self) -> None:
-        """Call this after each change of the peers. The primary may need this node as a standby now."""
+        """Stop collecting if the primary needs this node as a standby now. Call this after each change of the peers."""
         if self._collecting is not None and not self._is_unawaited():
             self._keep()
 

@@ -55,6 +55,8 @@ class Transaction(NamedTuple):
 
 
 class _Write(NamedTuple):
+    """The content of a stamp: one write to the spool."""
+
     round: int  # 0 in a sector that has never been used
     source: int  # the CRC of the grant that the node has followed; 0 if that is unknown
     first: int  # the index of its first sector
@@ -71,6 +73,7 @@ class _Write(NamedTuple):
         stamp = _CRC.pack(crc32(fields)) + fields
         padded = records.ljust(len(self.indexes) * _CAPACITY, b"\0")
         parts = [padded[at : at + _CAPACITY] for at in range(0, len(padded), _CAPACITY)]
+        # The empty part puts a stamp before the first sector, too.
         return stamp.join([b"", *parts])
 
 
@@ -274,7 +277,7 @@ def _parse_records(data: bytes) -> Iterator[Transaction]:
 
 
 def _parse_version_1(data: bytes) -> Iterator[Transaction]:
-    """Version 1 has no sectors. Each record follows a CRC that continues the previous one; a wrong one is the end."""
+    """Yield the transactions of version 1, up to the first wrong CRC. Each CRC continues the previous one."""
     at = _HEADER_SIZE
     crc = 0
     while found := _parse_record(data, at + _CRC.size):

@@ -89,7 +89,7 @@ class Standby:
         self._missing_since = math.inf  # there is no standby
 
     def begin(self, grant: int) -> None:
-        """Call this before LiteFS becomes the primary with this grant, and with 0 once the lease is lost."""
+        """Begin a grant. Call this before LiteFS becomes the primary, and with 0 once the lease is lost."""
         if grant == self.confirmations.grant:
             return
         self.member.tell(unawaited=(), awaited=())
@@ -98,7 +98,7 @@ class Standby:
         self.on_change()
 
     def on_change(self) -> None:
-        """Call this after each change of the replicated state, the peers, their lags or the stored record."""
+        """Wake `run`. Call this after each change of the replicated state, the peers, their lags or stored records."""
         confirmations = self.confirmations
         for name in confirmations.reports.keys() - self.member.peers.keys():
             del confirmations.reports[name]

@@ -182,7 +182,7 @@ class NodeFileWriter(_Writer):
             self._words[_ROLE_CHANGES] += 1
 
     def set_stalled(self, is_stalled: bool) -> None:
-        """With True, make the health checks return 503, except `liveness`."""
+        """Write if this replica is stalled. Then the health checks return 503, except `liveness`."""
         self._words[_STALLED] = 1 if is_stalled else 0
 
     def mark_stopping(self) -> None:

@@ -25,7 +25,7 @@ def add_niceness(increment: int) -> bool:
 
 
 def _set_group_niceness(niceness: int) -> None:
-    """Try three times: without CAP_SYS_ADMIN, the kernel accepts one such change per 0.1 s on the whole machine."""
+    # Without CAP_SYS_ADMIN, the kernel accepts one such change per 0.1 s on the whole machine. So try three times.
     for _ in range(3):
         with suppress(BlockingIOError):
             Path("/proc/self/autogroup").write_text(str(niceness))

@@ -35,7 +35,7 @@ class WriteCounts(NamedTuple):
     ignoring: int = 0
 
 
-_WORD_COUNT = len(WriteCounts._fields)
+_WORD_COUNT = 6
 _WORDS = struct.Struct(f"={_WORD_COUNT}Q")
 _TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION, _IGNORING = range(_WORD_COUNT)
 

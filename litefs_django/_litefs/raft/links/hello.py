@@ -29,7 +29,7 @@ class HelloTimes(NamedTuple):
 
     @classmethod
     def read(cls, message: Message) -> HelloTimes:
-        """Raise ValueError or TypeError."""
+        """Return the times in a hello's message. Raise ValueError or TypeError."""
         sent = message.get("sent")
         return cls(
             lease_left=float(message.get("lease_left", 0.0)),

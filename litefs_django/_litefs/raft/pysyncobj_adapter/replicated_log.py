@@ -142,7 +142,7 @@ class Journal(MemoryJournal):
         super().setCurrentTerm(term, voted_for)
 
     def deleteEntriesFrom(self, first: int) -> None:  # noqa: N802
-        """Raise LeaseError if this node has applied one of the entries."""
+        """Delete the entries from this place on. Raise LeaseError if this node has applied one of them."""
         if self[first][INDEX] <= self._sync_obj.raftLastApplied:
             raise LeaseError(APPLIED_STATE_LOST)
         super().deleteEntriesFrom(first)
@@ -290,9 +290,9 @@ class ReplicatedLog(SyncObj):
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
         """Postpone the next campaign while this node has no chance to win: a needless campaign deposes the leader."""
-        ticked_at = self._ticked_at
-        self._ticked_at = monotonic()
-        was_stopped = self._ticked_at > ticked_at + ELECTION_TIMEOUT[0]
+        now = monotonic()
+        was_stopped = now > self._ticked_at + ELECTION_TIMEOUT[0]
+        self._ticked_at = now
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
         may_campaign = False
         if not was_stopped and not is_alone:
@@ -301,7 +301,7 @@ class ReplicatedLog(SyncObj):
             self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
             # During a transfer of the leadership, this node would ignore the next leader's heartbeats.
             self._SyncObj__transferInProgress = False
-        elif self.otherNodes and self._ticked_at > self.transport.heard_at + _DEAF_AFTER:
+        elif self.otherNodes and now > self.transport.heard_at + _DEAF_AFTER:
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, steady_time() + _HEARTBEAT)
         super()._onTick(timeToWait)
         self.transport.send_due_hello()

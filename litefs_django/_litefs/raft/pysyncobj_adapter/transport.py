@@ -283,6 +283,7 @@ class LeaseTransport(Transport):
         return False
 
     def _on_hello(self, node: Node, message: Message) -> None:
+        """Accept the node as a peer, or refuse it. Log each change of that."""
         self._last_hellos[node] = self._hello_content(message)
         hello = None
         if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
