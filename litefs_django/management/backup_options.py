@@ -1,27 +1,17 @@
-"""The parts that the commands for the backup share."""
+"""The arguments that the commands for the backup share: the URL of the backup, and the name of a database."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
-from urllib.parse import quote, urlsplit
 
 from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf
-from litefs_django._litefs.backup.errors import IS_MOUNTED, NotInBackup
 from litefs_django._litefs.config.validators import backup_url, database_name_problem
 from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django.checks.configuration import other_sqlite_files
-from litefs_django.db.moments import format_exactly
 from litefs_django.management.base import deployed_hint
-
-if TYPE_CHECKING:
-    from litefs_django._litefs.backup.store import BackupStore
 
 
 def add_url_argument(parser: CommandParser) -> None:
@@ -45,7 +35,9 @@ def find_url(url: str | None) -> str:
 
 def database_names() -> dict[str, str]:
     """Return the file name of each database on LiteFS by its alias. The settings for development have plain ones."""
-    plain = {} if hasattr(settings, "LITEFS") else {it: each["NAME"] for it, each in other_sqlite_files().items()}
+    plain = {}
+    if not hasattr(settings, "LITEFS"):
+        plain = {alias: database["NAME"] for alias, database in other_sqlite_files().items()}
     return {alias: Path(str(name)).name for alias, name in (plain | conf.database_files()).items()}
 
 
@@ -55,28 +47,3 @@ def find_file(name: str) -> str:
     if problem := database_name_problem(file):
         raise CommandError(f"{name!r} {problem}. Write an alias, or a file name that litefs_backups lists.")
     return file
-
-
-def open_store(url: str, file: str) -> BackupStore:
-    """Return the backup of one database, for reading. Raise BackupError; NotInBackup if its directory is missing."""
-    # These need packages that only sites with a backup have.
-    from litefs_django._litefs.backup.restore import PATIENCE
-    from litefs_django._litefs.backup.store import BackupStore, database_url
-
-    base = urlsplit(url)
-    if base.scheme == "file" and os.path.isdir(base.path) and not os.path.isdir(Path(base.path, quote(file))):
-        raise NotInBackup(f"{url} has no backup of {file!r}. litefs_backups lists the databases. {IS_MOUNTED}")
-    return BackupStore(database_url(url, file), mkdir=False, patience=PATIENCE)
-
-
-@contextmanager
-def offering_moments(option: str) -> Iterator[None]:
-    """Add the nearest moments that can be restored to the message of NotInBackup."""
-    try:
-        yield
-    except NotInBackup as error:
-        nearest = {"before": error.before, "after": error.after}
-        offers = [f"{option} '{format_exactly(at)}' ({side})" for side, at in nearest.items() if at is not None]
-        if not offers:
-            raise
-        raise NotInBackup(f"{error} The nearest moments that can be restored: {' or '.join(offers)}.") from error

@@ -21,6 +21,7 @@ from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSError, SettingsError
 from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
+from litefs_django.db.command_output import as_sentence
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.progress import InterruptibleProgress
 
@@ -66,7 +67,7 @@ class LiteFSCommand(BaseCommand):
 
 
 def disabled_message() -> str:
-    """Return a message that names the plain file of each database."""
+    """Return why LiteFS is disabled, and which plain files the site uses instead."""
     if not hasattr(settings, "LITEFS"):
         return "LiteFS is disabled, because these settings have no LITEFS."
     if conf.is_enabled_in_settings():
@@ -87,7 +88,9 @@ def disabled_hint() -> str:
     """Return the hint for a command that needs LiteFS, if LiteFS is disabled."""
     if conf.unguarded_files():
         return SETUP_HINT
-    return _ENABLE if hasattr(settings, "LITEFS") else deployed_hint() or _BEGIN
+    if hasattr(settings, "LITEFS"):
+        return _ENABLE
+    return deployed_hint() or _BEGIN
 
 
 def find_manage_py(command: str) -> Path:
@@ -125,27 +128,18 @@ def command_errors(unchanged: str) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         raise CommandError(f"Interrupted. {unchanged}", returncode=130) from None
-    except OSError as error:
-        where = f"{error.filename}: " if error.filename else ""
-        raise CommandError(f"{where}{error.strerror or error}. {unchanged}") from error
     except CommitOutcomeUnknown as error:
-        raise CommandError(str(error)) from error
-    except (LiteFSError, DatabaseError, sqlite3.Error) as error:
-        end = "" if str(error).endswith((".", "?")) else "."
-        raise CommandError(f"{error}{end} {unchanged}") from error
+        raise CommandError(str(error)) from error  # `unchanged` may be false
+    except (OSError, LiteFSError, DatabaseError, sqlite3.Error) as error:
+        raise CommandError(f"{as_sentence(error)} {unchanged}") from error
 
 
 def add_noinput_argument(parser: CommandParser, help: str) -> None:
     parser.add_argument("--noinput", "--no-input", action="store_false", dest="interactive", help=help)
 
 
-def format_size(size: int) -> str:
-    """Return a size like "34.1 MB" or "512 bytes"."""
-    return f"{size / 1e6:,.1f} MB" if size >= 100_000 else f"{size:,} bytes"
-
-
 def confirm(question: str) -> bool:
-    """Ask on the terminal. Return False without one."""
+    """Ask a yes-or-no question. Return False if there is no input."""
     try:
         return input(f"{question}? [y/N] ").strip().lower() in ("y", "yes")
     except EOFError:

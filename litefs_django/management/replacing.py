@@ -13,8 +13,8 @@ from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
+from litefs_django.db.command_output import format_size
 from litefs_django.management import copying
-from litefs_django.management.base import format_size
 from litefs_django.management.copying import CopyError
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer

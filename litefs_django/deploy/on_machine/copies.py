@@ -1,45 +1,46 @@
-"""Plain copies of this machine's databases."""
+"""Plain copies of the site's databases on this machine: of their present state, or of a moment in the backup."""
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Collection
-from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 from urllib.parse import quote
 
 from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connections
-from django.db.migrations.recorder import MigrationRecorder
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.checks.caches_sessions_uploads import is_on_disk
+from litefs_django.db.command_output import as_sentence
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.db.moments import parse_moment
+from litefs_django.db.restoring import describe_restored, local_page_count, offering_moments, open_store
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
-from litefs_django.deploy.on_machine.migrations import known_migrations
+from litefs_django.deploy.on_machine.restored_data import find_later_migrations
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
+_RESTORE = "litefs_deploy restore"  # what the user types before a time
 
 
 def names() -> dict[str, str]:
     """Return the file name of each alias. This also works with the offline settings."""
-    return {alias: Path(each["NAME"]).name for alias, each in conf.databases().items()}
+    return {alias: Path(entry["NAME"]).name for alias, entry in conf.databases().items()}
 
 
 def export(
@@ -72,7 +73,7 @@ def export(
 
 
 def copy_for_reading(aliases: list[str] | None) -> None:
-    """Make the copies for the reader. Call this when no machine writes."""
+    """Make the copies that the reader serves during a migration. Call this when no machine writes."""
     _catch_up()
     positions = {alias: node.position(alias) for alias in names()}
     for alias in export(layout.READER_COPY, aliases, is_checked=False):
@@ -140,71 +141,67 @@ def restore_copies(moment: str) -> dict[str, object]:
 
     shutil.rmtree(layout.RESTORED, ignore_errors=True)
     layout.RESTORED.mkdir(mode=0o700)
-    configured = list(names().values())
-    mount_paths = {}
-    lines = []
-    for name in [*configured, *find_added(settings.backup, configured)]:
-        path = layout.RESTORED / name
-        output = io.StringIO()
-        try:
-            call_command("litefs_restore", name, at=moment, output=path, stdout=output)
-        except CommandError as error:
-            # The message names --at and an internal path, which the user has not typed.
-            reason = str(error).replace("--at", "litefs_deploy restore").replace(f" {path} was not created.", "")
-            if name in configured:
-                raise DeployError(f"{reason} Nothing was changed.") from error
-            files = ", so all present uploads and other shared files remain readable" if name == database.NAME else ""
-            lines.append(f"Warning: {name} stays as it is{files}. {reason}")
-            continue
-        _check_not_newer(name, path)
-        mount_paths[name] = str(settings.mount_path / name)
-        summary = output.getvalue().splitlines()[0]
-        lines.append(summary.removeprefix(f"{path}: "))
-        if name not in configured:
-            doubt = _carry_over_if_deleted(settings.backup, name, path)
-            if doubt:
-                lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
-    exact = parse_moment(moment).isoformat(" ")
-    # Without `keeps_ids`, the litefs_deploy of machine format 10 warns that ids may be used again.
-    return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True, "can_try": True}
-
-
-def _carry_over_if_deleted(url: str, name: str, copy: Path) -> str:
-    """Take the used ids from the backup if litefs_import will find none on the node. Return any doubt, or ""."""
-    from litefs_django._litefs.backup.restore import PATIENCE
-    from litefs_django._litefs.backup.store import BackupStore, database_url
-    from litefs_django.db.handed_out.from_backup import carry_over_newest
-
-    files = ltx_files(conf.read().data_path, name)
     try:
-        last = files.ending(files.last)
-        if last is not None and read_header(last).size > 1:  # more than the schema's page
+        at = parse_moment(moment, _RESTORE)
+    except CommandError as error:
+        raise DeployError(f"{error} Nothing was changed.") from error
+    aliases = {name: alias for alias, name in names().items()}
+    mount_paths = []
+    lines = []
+    for name in [*aliases, *find_added(settings.backup, aliases)]:
+        copy = layout.RESTORED / name
+        try:
+            summary = _restore(settings.backup, copy, at)
+        except (CommandError, LiteFSError, OSError, sqlite3.Error) as error:
+            if name in aliases:
+                raise DeployError(f"{as_sentence(error)} Nothing was changed.") from error
+            # The site may not have had this database at that moment, which must not prevent the restore.
+            files = ", so all present uploads and other shared files remain readable" if name == database.NAME else ""
+            lines.append(f"Warning: {name} stays as it is{files}. {as_sentence(error)}")
+            continue
+        mount_paths.append(str(settings.mount_path / name))
+        lines.append(summary)
+        if name in aliases:
+            _check_not_newer(aliases[name], copy)
+        elif doubt := _carry_over_if_deleted(settings.backup, copy):
+            lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
+    # Without `keeps_ids`, the litefs_deploy of machine format 10 warns that ids may be used again.
+    return {"files": mount_paths, "lines": lines, "moment": at.isoformat(" "), "keeps_ids": True, "can_try": True}
+
+
+def _restore(url: str, copy: Path, at: datetime) -> str:
+    """Restore the database that has the copy's name. Return a line about it."""
+    from litefs_django._litefs.backup.restore import restore  # needs the extra "backup"
+
+    store = open_store(url, copy.name)
+    with AtomicFile(copy) as part, offering_moments(_RESTORE):
+        restored = restore(store, part.path, at.timestamp())
+        summary = describe_restored(copy.name, restored, _RESTORE)
+        part.put(copy)
+    return summary
+
+
+def _carry_over_if_deleted(url: str, copy: Path) -> str:
+    """Take the used ids from the backup if litefs_import will find none on the node. Return any doubt, or ""."""
+    from litefs_django.db.handed_out.from_backup import carry_over_newest  # needs the extra "backup"
+
+    name = copy.name
+    try:
+        pages = local_page_count(conf.read().data_path, name)
+        if pages is not None and pages > 1:  # more than the schema's page
             return ""
-        store = BackupStore(database_url(url, name), mkdir=False, patience=PATIENCE)
-        return carry_over_newest(store, copy, copy.with_name(f"{name}-newest"))
+        return carry_over_newest(open_store(url, name), copy, copy.with_name(f"{name}-newest"))
     except (LiteFSError, OSError, sqlite3.Error) as error:
         raise DeployError(f"The last state of {name} cannot be read ({error}). Nothing was changed.") from error
 
 
-def _check_not_newer(name: str, path: Path) -> None:
+def _check_not_newer(alias: str, copy: Path) -> None:
     """Raise DeployError if a restored database has migrations that neither this release nor the present data has."""
-    alias = next((alias for alias, file in names().items() if file == name), None)
-    if alias is None:
-        return
-    # Rows with a dot in `app` are not migrations, but records of their progress.
-    query = "SELECT app || '.' || name FROM django_migrations WHERE app NOT LIKE '%.%'"
-    with closing(sqlite3.connect(path)) as restored:
-        try:
-            applied_then = {migration for (migration,) in restored.execute(query)}
-        except sqlite3.OperationalError:
-            # A database without migrations lacks the table.
-            return
-    applied_now = {".".join(key) for key in MigrationRecorder(connections[alias]).applied_migrations()}
-    later = sorted(applied_then - applied_now - set(known_migrations()))
+    later = sorted(find_later_migrations(alias, copy))
     if later:
         raise DeployError(
-            f"At that moment, {name} had migrations that this release lacks: {', '.join(later)}. Deploy a release "
-            "with them first. Nothing was changed."
+            f"At that moment, {copy.name} had migrations that this release lacks: {', '.join(later)}. Deploy a "
+            "release with them first. Nothing was changed."
         )
 
 

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 _FILE = "litefs_django.key.json"
 _VERSION = 1
-_ITERATIONS = 100_000
-_BEGIN_TIMEOUT = 5.0  # seconds
-_TIMEOUT = 20.0
+_ITERATIONS = 100_000  # of PBKDF2; another number needs another _VERSION
+_BEGIN_TIMEOUT = 5.0  # seconds for the backup process to begin the backup
+_TIMEOUT = 20.0  # seconds for all requests to the storage
 
 
 def record_key() -> None:

@@ -1,9 +1,12 @@
-"""Compares the data that new machines have restored with this release. The release that wrote it is gone."""
+"""Compares restored data with this release. The release that wrote the data may be gone."""
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from importlib import import_module
+from pathlib import Path
 
 from django.conf import settings
 from django.core.signing import BadSignature, Signer
@@ -17,7 +20,7 @@ from litefs_django.deploy.on_machine.migrations import known_migrations, pending
 
 
 def inspect_restored(generated_key: str) -> dict[str, object]:
-    """Compare the data with this release. The new machines use `generated_key` if the site sets no SECRET_KEY.
+    """Compare the data of new machines with this release. They use `generated_key` if the site sets no SECRET_KEY.
 
     - `later`: the applied migrations of this release's apps that are newer than the release
     - `other_apps`: the apps with migrations and tables that the release lacks
@@ -46,7 +49,21 @@ def inspect_restored(generated_key: str) -> dict[str, object]:
     }
 
 
+def find_later_migrations(alias: str, copy: Path) -> list[str]:
+    """Return the migrations in a copy of a database that neither this release nor the present data has."""
+    with closing(sqlite3.connect(f"{copy.as_uri()}?immutable=1", uri=True)) as database:
+        if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'django_migrations'").fetchone():
+            return []
+        # Rows with a dot in `app` are not migrations, but records of their progress.
+        rows = database.execute("SELECT app, name FROM django_migrations WHERE app NOT LIKE '%.%'")
+        applied_then = [".".join(key) for key in rows]
+    applied_now = {".".join(key) for key in MigrationRecorder(connections[alias]).applied_migrations()}
+    known = applied_now.union(known_migrations())
+    return [name for name in applied_then if name not in known]
+
+
 def _other_apps(alias: str, known: set[str]) -> Iterator[str]:
+    """Yield the apps that have migrations and tables in the database, but no migration in this release."""
     own = {name.partition(".")[0] for name in known}
     tables = connections[alias].introspection.table_names()
     for app, _ in MigrationRecorder(connections[alias]).applied_migrations():
@@ -55,6 +72,7 @@ def _other_apps(alias: str, known: set[str]) -> Iterator[str]:
 
 
 def _has_same_key(generated_key: str) -> bool | None:
+    """Return True if the lost machines had this SECRET_KEY, or None if nothing shows that."""
     is_recorded = key_hash.is_recorded_key()
     if is_recorded is not None:
         return is_recorded

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import sqlite3
 import time
-from contextlib import closing
-from pathlib import Path
 from typing import TYPE_CHECKING
-
-from django.db import connections
-from django.db.migrations.loader import MigrationLoader
 
 from litefs_django import conf
 from litefs_django._litefs.backup.errors import BackupError
+from litefs_django.deploy.on_machine.restored_data import find_later_migrations
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.plan import Plan
 
-_TXIDS_PER_HISTORY = 1 << 48
+_TXIDS_PER_HISTORY = 1 << 48  # the backup's TXIDs have the number of the history above LiteFS's own
 _PAUSE = 0.5  # seconds
 
 
@@ -41,11 +36,12 @@ def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, o
         if not end.size:
             # The site had deleted this database.
             continue
+        # litefs_import names its copy after the last TXID. If that is the backup's, both have the same data.
         kept = settings.data_path / "replaced" / f"{name}-{end.last % _TXIDS_PER_HISTORY:016x}"
         if not kept.is_file():
             unproved.append(name)
         elif name in aliases:
-            migrations += _unknown_migrations(aliases[name], kept)
+            migrations += find_later_migrations(aliases[name], kept)
     return {"error": "", "unproved": unproved, "migrations": migrations}
 
 
@@ -65,16 +61,3 @@ def _plan_restore(name: str, second: int, deadline: float) -> Plan:
             if time.monotonic() > deadline:
                 raise
         time.sleep(_PAUSE)
-
-
-def _unknown_migrations(alias: str, copy: Path) -> list[str]:
-    loader = MigrationLoader(connections[alias])
-    known = {*loader.disk_migrations, *loader.applied_migrations}
-    for migration in loader.disk_migrations.values():
-        known.update((app, name) for app, name in migration.replaces)
-    with closing(sqlite3.connect(f"{copy.as_uri()}?immutable=1", uri=True)) as database:
-        if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'django_migrations'").fetchone():
-            return []
-        # Rows with a dot in `app` are not migrations, but records of their progress.
-        applied = database.execute("SELECT app, name FROM django_migrations WHERE app NOT LIKE '%.%'")
-        return [".".join(key) for key in applied if key not in known]

@@ -1,8 +1,8 @@
+"""`manage.py litefs_backups`: list or verify the backup, or make this node its writer."""
+
 from __future__ import annotations
 
 import os
-import time
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser
@@ -17,17 +17,13 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.page_checksums import EMPTY
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_positions
+from litefs_django._litefs.system.waiting import wait_for
+from litefs_django.db.command_output import format_size
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.db.moments import format_moment
-from litefs_django.management.backup_options import (
-    add_url_argument,
-    database_names,
-    find_file,
-    find_url,
-    offering_moments,
-    open_store,
-)
-from litefs_django.management.base import LiteFSCommand, command_errors, format_size, require_supervised_settings
+from litefs_django.db.restoring import offering_moments, open_store
+from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url
+from litefs_django.management.base import LiteFSCommand, command_errors, require_supervised_settings
 
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.overview import RestorableRange
@@ -76,7 +72,7 @@ class Command(LiteFSCommand):
             raise CommandError(" ".join(sorted(problems)))
 
     def _show(self, store: BackupStore, file: str, *, verify: bool) -> str:
-        """Return the problem of this backup, or ""."""
+        """Print the backup of one database. Return its problem, or ""."""
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup import overview
         from litefs_django._litefs.backup.catalog import Catalog
@@ -92,8 +88,10 @@ class Command(LiteFSCommand):
             return "Not all databases have a backup."
         mark = catalog.mark
         proved = f"last tested {format_moment(mark.proved_at)}" if mark and mark.proved_at else "not tested yet"
-        span = _format_span(min(each.first for each in ranges), max(each.last for each in ranges))
-        self.stdout.write(f"{file}: {span}; {format_size(sum(each.size for each in ranges))}; {proved}")
+        first = min(span.first for span in ranges)
+        last = max(span.last for span in ranges)
+        size = sum(span.size for span in ranges)
+        self.stdout.write(f"{file}: {_format_span(first, last)}; {format_size(size)}; {proved}")
         self._show_histories(ranges, current=catalog.histories[-1].name)
         if mark is not None and mark.end is not None and mark.end.checksum == EMPTY:
             self.stdout.write("  the database was deleted; earlier moments can be restored with --at")
@@ -105,27 +103,28 @@ class Command(LiteFSCommand):
         if verify:
             prove(Catalog(store, catalog.unusable))
             self.stdout.write("  the newest state was restored as a test: the checksum is correct")
-        if not any(each.history is catalog.histories[-1] and not each.is_cut_off for each in ranges):
+        if not any(span.history is catalog.histories[-1] and not span.is_cut_off for span in ranges):
             return (
                 "The newest state cannot be restored. A running primary repairs that; litefs_status shows its errors."
             )
         return "The backup contains damaged files." if damage else ""
 
     def _show_histories(self, ranges: list[RestorableRange], current: str) -> None:
-        is_single = [each.history.name for each in ranges] == [current]
+        is_single = [span.history.name for span in ranges] == [current]
         indent = "  " if is_single else "    "
-        for each in ranges:
+        for span in ranges:
             if not is_single:
-                state = "current" if each.history.name == current else "left behind"
-                self.stdout.write(f"  history {each.history.name} ({state}): {_format_span(each.first, each.last)}")
-            for start, end in each.gaps:
+                state = "current" if span.history.name == current else "left behind"
+                self.stdout.write(f"  history {span.history.name} ({state}): {_format_span(span.first, span.last)}")
+            for start, end in span.gaps:
                 self.stdout.write(f"{indent}nothing between {format_moment(start)} and {format_moment(end)}")
-            if each.is_cut_off:
+            if span.is_cut_off:
                 self.stdout.write(
-                    f"{indent}nothing after {format_moment(each.last)}: later transactions are incomplete"
+                    f"{indent}nothing after {format_moment(span.last)}: later transactions are incomplete"
                 )
 
     def _take_over(self, url: str, files: list[str]) -> None:
+        """Give the backup process a permit for each database, and wait until it has used them."""
         from litefs_django._litefs.backup.cluster_memory import place_of
         from litefs_django._litefs.backup.records import read_mark
         from litefs_django._litefs.backup.store import BackupStore, database_url
@@ -153,13 +152,9 @@ class Command(LiteFSCommand):
                     record.grant(Permit(former.token if former else "", is_forced=True))
             for file, record in reversed(granted.items()):
                 where = database_url(url, file)
-                deadline = time.monotonic() + _TAKEOVER_TIMEOUT
-                # The backup process removes the permit.
-                while record.permit() is not None:
-                    if time.monotonic() > deadline:
-                        reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
-                        raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
-                    time.sleep(0.2)
+                if not _wait_until_used(record):
+                    reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
+                    raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
                 self.log(f"{file}: this node now writes {where}. litefs_status shows when the backup is complete.")
                 self.log(f"The site continues without any writes that only the backup has. {MAY_BE_REUSED}")
         finally:
@@ -167,12 +162,18 @@ class Command(LiteFSCommand):
                 record.revoke()
 
 
+def _wait_until_used(record: NodeRecord) -> bool:
+    """Return True once the backup process has removed the permit, or False after a timeout."""
+    return wait_for(lambda: record.permit() is None, _TAKEOVER_TIMEOUT)
+
+
 def _local_positions() -> dict[str, Position]:
     """Return the positions of this node's databases that a backup can store; none on another computer."""
-    with suppress(PermissionError):
+    try:
         found = last_positions(conf.read().data_path) if conf.is_enabled() else {}
-        return {name: found[name] for name in sorted(found) if not database_name_problem(name)}
-    return {}
+    except PermissionError:  # another user runs litefs_run
+        return {}
+    return {name: found[name] for name in sorted(found) if not database_name_problem(name)}
 
 
 def _all_files(url: str, *, is_own: bool) -> list[str]:

@@ -16,8 +16,9 @@ from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.command_output import format_size
 from litefs_django.management import copying
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
 from litefs_django.management.copying import CopyError, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 

@@ -16,11 +16,12 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend
+from litefs_django.db.command_output import format_size
 from litefs_django.db.handed_out import MAY_BE_REUSED, upload_names
 from litefs_django.db.handed_out.carrying import carry_over
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying, replacing
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
 from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer

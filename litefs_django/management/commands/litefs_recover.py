@@ -1,9 +1,15 @@
+"""`manage.py litefs_recover`: fill a cluster without data from the backup. `litefs_run --restore` runs it on each node.
+
+Only the primary restores. The other nodes wait, and continue the work if they become the primary. The order of the
+databases is explained in _litefs/backup/DESIGN.md, "Added databases".
+"""
+
 from __future__ import annotations
 
 import json
 import sqlite3
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -19,7 +25,6 @@ from litefs_django._litefs.backup.node_record import NodeRecord, Permit
 from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.atomic_file import AtomicFile, write_atomically
 from litefs_django._litefs.system.paths import exists
@@ -28,8 +33,9 @@ from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.db.moments import format_moment, parse_moment
+from litefs_django.db.restoring import local_page_count, offering_moments, open_store
 from litefs_django.management import copying
-from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
+from litefs_django.management.backup_options import database_names, find_url
 from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
 
 if TYPE_CHECKING:
@@ -54,56 +60,63 @@ class Command(LiteFSCommand):
         self._url = find_url(None)
         self._moment = parse_moment(at).timestamp() if at is not None else None
         LiteFSMount(self._settings.mount_path).check_access()
-        configured = {file: cast(DatabaseWrapper, connections[alias]) for alias, file in database_names().items()}
+        self._configured = {file: cast(DatabaseWrapper, connections[alias]) for alias, file in database_names().items()}
         if not is_supervised():  # a node with data must serve reads also without a standby
-            for database in configured.values():
+            for database in self._configured.values():
                 self._wait_until_saved(database)
         # Added databases come first. So tables in any other one show that they are complete, without the storage.
         with _errors_of("The site"):
-            if not any(map(_has_tables, configured.values())):
-                self._recover_all_added(configured)
-        for file, database in configured.items():
+            if not self._site_has_tables():
+                self._recover_all_added()
+        for file, database in self._configured.items():
             with _errors_of(file):
                 if _has_tables(database):
                     self.log(f"{file} has data, so it is not restored. Only a node with an empty DATA_PATH is.")
-                elif self._prepare(file):
-                    self._restore_or_wait(database, file)
+                elif self._claim_backup(file):
+                    self._recover_configured(database)
                 else:
                     self.stderr.write(
                         f"WARNING: {self._url} has no data of {file}, so it starts empty. Unless this is the site's "
                         'first start, stop it, and check LITEFS["BACKUP"] and that its disk is mounted.'
                     )
 
-    def _recover_all_added(self, configured: Mapping[str, DatabaseWrapper]) -> None:
+    def _site_has_tables(self) -> bool:
+        return any(map(_has_tables, self._configured.values()))
+
+    def _recover_all_added(self) -> None:
         """Restore the added databases. Fail before any change if one database lacks the moment."""
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup.discovery import find_added, why_absent
         from litefs_django._litefs.backup.plan import plan
         from litefs_django._litefs.backup.store import in_parallel
 
-        def check(file: str) -> str:
+        def find_absence(file: str) -> str:
             with _errors_of(file):
-                return why_absent(self._open(file), self._moment, self._settings.backup_keep)
+                return why_absent(self._open_and_grant(file), self._moment, self._settings.backup_keep)
 
-        found = find_added(self._url, configured)
+        found = find_added(self._url, self._configured)
         added = [file for file in found if not self._is_done(file)]
         with _errors_of(_FILES):
-            files = self._find_pending_files() if _FILES in found else None
-        if not added and files is None:
+            files_backup = self._find_pending_files() if _FILES in found else None
+        if not added and files_backup is None:
             return
         if added:
             self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
-        plans = [plan(self._open(file), self._moment) for file in configured if self._prepare(file)]
-        if not plans:  # a site without tables keeps its files
-            files = None
-        others = [file for file in added if file != _FILES or files is None]
-        absences = dict(zip(others, in_parallel(check, others), strict=True))
-        if files is not None:
+        has_rows = False
+        for file in self._configured:
+            if self._claim_backup(file):
+                plan(self._open_and_grant(file), self._moment)  # fails if the backup lacks the moment
+                has_rows = True
+        if not has_rows:  # a site without tables keeps its files
+            files_backup = None
+        others = [file for file in added if file != _FILES or files_backup is None]
+        absences = dict(zip(others, in_parallel(find_absence, others), strict=True))
+        if files_backup is not None:
             with _errors_of(_FILES):
-                self._recover_files(files, configured.values())
+                self._recover_files(files_backup)
         for file, absence in absences.items():
             with _errors_of(file):
-                self._recover_added(file, absence, configured.values())
+                self._recover_added(file, absence)
 
     def _find_pending_files(self) -> Catalog | None:
         """Return the shared directories' backup if another cluster may have written it, and it is not restored."""
@@ -117,52 +130,66 @@ class Command(LiteFSCommand):
             return None
         return None if why_absent(catalog, self._moment, self._settings.backup_keep) else catalog
 
-    def _recover_files(self, catalog: Catalog, configured: Collection[DatabaseWrapper]) -> None:
+    def _recover_files(self, catalog: Catalog) -> None:
         """Restore the shared directories, also over those of an earlier start that found no backup."""
-        with closing(copying.find_database(str(self._settings.mount_path / _FILES))) as database:
-            if not _is_primary(database):
-                self._log_waiting(_FILES)
-            while not any(map(_has_tables, configured)):
-                if not _is_primary(database):
-                    time.sleep(_PAUSE)
-                    continue
+        with self._open_added(_FILES) as database:
+            self._log_if_waiting(database)
+            while _wait_until_primary(database, unless=self._site_has_tables):
                 if _has_tables(database):
                     self.stderr.write(
                         f"WARNING: The backup replaces the shared files of an earlier start. Their {_FILES} is kept "
                         f"in {self._settings.data_path / 'replaced'}."
                     )
-                if self._restore(database, _FILES, replaces=True):
+                if self._restore(database, replaces=True):
                     break
         self._grant(_FILES, catalog)  # only now, because the permit shows that the files are restored
 
-    def _recover_added(self, file: str, absence: str, configured: Collection[DatabaseWrapper]) -> None:
-        with closing(copying.find_database(str(self._settings.mount_path / file))) as database:
-            while not (self._is_done(file) or any(map(_has_tables, configured))):
-                if not _is_primary(database):
-                    if absence and exists(database.database_file.path):
-                        return
-                    time.sleep(_PAUSE)
-                elif absence:
+    def _recover_added(self, file: str, absence: str) -> None:
+        """Restore an added database. `absence` is the reason to record its deletion instead, or ""."""
+
+        def is_settled() -> bool:
+            if self._is_done(file) or self._site_has_tables():
+                return True
+            # A replica that has the file does not wait for its deletion.
+            return bool(absence) and not _is_primary(database) and exists(database.database_file.path)
+
+        with self._open_added(file) as database:
+            while _wait_until_primary(database, unless=is_settled):
+                if absence:
                     # LiteFS and the backup record this deletion. Otherwise, the next recovery could restore the file.
                     self.stderr.write(f"WARNING: {file} is not restored: {absence}. litefs_backups lists its moments.")
                     copying.connect(database)
                     database.close()
                     database.database_file.path.unlink()
-                else:
-                    try:
-                        self._restore(database, file)
-                    except _NoTables:  # dropped tables leave free pages, so the size did not show it
-                        absence = "it had no tables"
+                    continue
+                try:
+                    self._restore(database)
+                except _NoTables:  # dropped tables leave free pages, so the size did not show it
+                    absence = "it had no tables"
+
+    def _recover_configured(self, database: DatabaseWrapper) -> None:
+        """Return once the database has tables that no failover can lose."""
+        self._log_if_waiting(database)
+        while True:
+            evidence = Evidence(database.database_file)
+            if _has_tables(database):
+                if not evidence.find_doubt():
+                    return
+                self._wait_until_saved(database)
+            elif _wait_until_primary(database, unless=partial(_has_tables, database)):
+                self._restore(database)
+
+    def _open_added(self, file: str) -> closing[DatabaseWrapper]:
+        return closing(copying.find_database(str(self._settings.mount_path / file)))
 
     def _is_done(self, file: str) -> bool:
         """Return True if this node has the database with more than the schema's page, or its deletion."""
-        files = ltx_files(self._settings.data_path, file)
-        with suppress(FileNotFoundError):  # a snapshot has replaced the file
-            last = files.ending(files.last)
-            return last is not None and read_header(last).size != 1
-        return False
+        try:
+            return local_page_count(self._settings.data_path, file) not in (None, 1)
+        except FileNotFoundError:  # a snapshot has replaced the last transaction's file
+            return False
 
-    def _open(self, file: str) -> Catalog:
+    def _open_and_grant(self, file: str) -> Catalog:
         """Return a database's backup, and let this node continue it."""
         from litefs_django._litefs.backup.catalog import Catalog
 
@@ -171,16 +198,17 @@ class Command(LiteFSCommand):
         return catalog
 
     def _grant(self, file: str, catalog: Catalog) -> None:
+        """Let this node's backup process take over from the lost cluster."""
         record = NodeRecord(self._settings.data_path, file, catalog.store.url)
         if catalog.mark is not None or catalog.all_snapshots:
             record.grant(Permit(catalog.mark.token if catalog.mark else "", is_forced=False))
 
-    def _prepare(self, file: str) -> bool:
-        """Let this node continue the backup. Return False if the newest state is wanted, and there is none."""
+    def _claim_backup(self, file: str) -> bool:
+        """Let this node continue a database's backup. Return False if the newest state is wanted, and there is none."""
         from litefs_django._litefs.backup.plan import plan
 
         try:
-            catalog = self._open(file)
+            catalog = self._open_and_grant(file)
         except NotInBackup:
             if self._moment is None:
                 return False
@@ -191,22 +219,10 @@ class Command(LiteFSCommand):
             return plan(catalog).end.size > 1  # more than the schema's page
         return bool(catalog.all_snapshots or catalog.store.files(0))
 
-    def _restore_or_wait(self, database: DatabaseWrapper, file: str) -> None:
+    def _log_if_waiting(self, database: DatabaseWrapper) -> None:
         if not _is_primary(database):
-            self._log_waiting(file)
-        while True:
-            evidence = Evidence(database.database_file)
-            if _has_tables(database):
-                if not evidence.find_doubt():
-                    return
-                self._wait_until_saved(database)
-            elif _is_primary(database):
-                self._restore(database, file)
-            else:
-                time.sleep(_PAUSE)
-
-    def _log_waiting(self, file: str) -> None:
-        self.log(f"Waiting until the primary has restored {file}. It needs --restore, too.")
+            file = database.database_file.path.name
+            self.log(f"Waiting until the primary has restored {file}. It needs --restore, too.")
 
     def _wait_until_saved(self, database: DatabaseWrapper) -> None:
         """Return once the cluster has this node's transactions, or has replaced them."""
@@ -218,10 +234,11 @@ class Command(LiteFSCommand):
             time.sleep(_PAUSE)
         database.close()
 
-    def _restore(self, database: DatabaseWrapper, file: str, *, replaces: bool = False) -> bool:
+    def _restore(self, database: DatabaseWrapper, *, replaces: bool = False) -> bool:
         """Import the backup, over existing tables only with `replaces`. Return True if the import has succeeded."""
         from litefs_django._litefs.backup.restore import restore
 
+        file = database.database_file.path.name
         self.log(f"Restoring {file} from {self._url}.")
         with AtomicFile(self._settings.data_path / f"{file}-restored") as part:
             with self.progress() as progress:
@@ -235,7 +252,7 @@ class Command(LiteFSCommand):
                 self._carry_over_newest(file, part.path)
             if not replaces and _has_tables(database):
                 return False
-            if file in (*database_names().values(), _FILES):
+            if file in (*self._configured, _FILES):
                 self._record_moment(file, chosen.end.time / 1000)
             try:
                 call_command("litefs_import", database.database_file.path, part.path, interactive=False, verbosity=0)
@@ -262,7 +279,7 @@ class Command(LiteFSCommand):
         """Store the Unix time for litefs_deploy. This precedes the import, which no later start repeats."""
         path = self._settings.data_path / "restored.json"
         moments = {}
-        with suppress(FileNotFoundError, ValueError):
+        with suppress(FileNotFoundError, ValueError):  # this is the first database, or the file is damaged
             moments = json.loads(path.read_text())
         write_atomically(path, json.dumps(moments | {file: moment}))
 
@@ -273,8 +290,17 @@ def _errors_of(subject: str) -> Iterator[None]:
         yield
 
 
+def _wait_until_primary(database: DatabaseWrapper, unless: Callable[[], bool]) -> bool:
+    """Return True once this node is the primary, or False once `unless` shows that no work is left."""
+    while not unless():
+        if _is_primary(database):
+            return True
+        time.sleep(_PAUSE)
+    return False
+
+
 def _has_tables(database: DatabaseWrapper) -> bool:
-    """Wait while LiteFS is down: a database that cannot be read is not empty."""
+    """Return True if the database has tables. Wait while LiteFS is down: an unreadable database is not empty."""
     while True:
         with suppress(OperationalError, MountError):
             return copying.database_size(database) > 0
@@ -283,6 +309,7 @@ def _has_tables(database: DatabaseWrapper) -> bool:
 
 
 def _is_primary(database: DatabaseWrapper) -> bool:
-    with suppress(MountError):
+    try:
         return database.database_file.mount.is_primary(database.database_file.path.name)
-    return False
+    except MountError:
+        return False

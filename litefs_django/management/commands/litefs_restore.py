@@ -1,3 +1,5 @@
+"""`manage.py litefs_restore NAME --output FILE`: write one database of the backup into a plain file."""
+
 from __future__ import annotations
 
 import os
@@ -10,9 +12,10 @@ from django.core.management.base import CommandError, CommandParser
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django.db.moments import format_moment, parse_moment
-from litefs_django.management.backup_options import add_url_argument, find_file, find_url, offering_moments, open_store
-from litefs_django.management.base import LiteFSCommand, command_errors, format_size
+from litefs_django.db.moments import parse_moment
+from litefs_django.db.restoring import describe_restored, offering_moments, open_store
+from litefs_django.management.backup_options import add_url_argument, find_file, find_url
+from litefs_django.management.base import LiteFSCommand, command_errors
 
 
 class Command(LiteFSCommand):
@@ -44,25 +47,11 @@ class Command(LiteFSCommand):
         with command_errors(f"{output} was not created."), self.progress() as progress:
             store = open_store(base, file)
             with AtomicFile(output.absolute()) as part, offering_moments("--at"):
-                chosen = restore(store, part.path, moment, history, partial(progress.step, "Restoring"))
-                if not chosen.end.size:
-                    deleted = format_moment(chosen.end.time / 1000)
-                    raise CommandError(f"{file} was deleted at {deleted}. Choose an earlier time with --at.")
-                size = format_size(part.path.stat().st_size)
-                _check_output(output)
+                restored = restore(store, part.path, moment, history, partial(progress.step, "Restoring"))
+                summary = describe_restored(file, restored, "--at")
+                _check_output(output)  # again, because the download may have taken long
                 part.put(part.target)
-        where = "the backup" if chosen.is_current else f"history {chosen.history.name}"
-        if chosen.is_newest:
-            place = f", the newest in {where}"
-        elif chosen.is_current:
-            place = ""
-        else:
-            place = f", in {where}"
-        self.log(
-            f"{output}: {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}"
-            f"{place}; {size}. Its checksum is correct.\n"
-            f"{_next_step(name, file, output)}"
-        )
+        self.log(f"{output}: {summary}\n{_next_step(name, file, output)}")
 
 
 def _next_step(name: str, file: str, output: Path) -> str:
@@ -73,6 +62,7 @@ def _next_step(name: str, file: str, output: Path) -> str:
 
 
 def _check_output(output: Path) -> None:
+    """Raise CommandError unless SQLite would take a file at this path for a new database."""
     if os.path.lexists(output):
         raise CommandError(f"{output} exists. Choose another name.")
     for suffix in ("-wal", "-shm", "-journal"):

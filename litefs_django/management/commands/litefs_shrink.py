@@ -21,9 +21,10 @@ from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import page_count
+from litefs_django.db.command_output import format_size
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying, replacing
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
 from litefs_django.management.copying import CopyError
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer

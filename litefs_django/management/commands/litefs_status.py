@@ -17,7 +17,8 @@ from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.replication import unreplicated
-from litefs_django.management.base import LiteFSCommand, format_size, refuse_old_supervisor, require_settings
+from litefs_django.db.command_output import format_size
+from litefs_django.management.base import LiteFSCommand, refuse_old_supervisor, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _MUCH_SPACE = 10_000_000  # bytes

@@ -1,4 +1,4 @@
-"""litefs_restore and litefs_backups, with a backup and no node."""
+"""litefs_restore, litefs_backups and the restore of litefs_deploy, with a backup and no node."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -14,7 +15,11 @@ from django.test import override_settings
 
 from litefs_django._litefs.backup.discovery import find_added
 from litefs_django._litefs.backup.store import BackupStore
+from litefs_django.db.command_output import format_size
 from litefs_django.db.moments import format_moment, parse_moment
+from litefs_django.deploy import layout
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine import copies
 from tests.unit._litefs.backup.conftest import clock, node
 from tests.unit._litefs.backup.simulation import Clock, Node
 
@@ -190,3 +195,23 @@ def test_no_backup(tmp_path: Path) -> None:
         restore(tmp_path)
     with pytest.raises(CommandError, match="does not exist"):
         call(tmp_path, "litefs_backups", NAME)
+
+
+def test_a_deploy_names_its_own_command(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's settings and its present migrations are fakes."""
+    settings = SimpleNamespace(backup=f"file://{tmp_path}/store", mount_path=Path("/litefs"))
+    monkeypatch.setattr("litefs_django.conf.read", lambda: settings)
+    monkeypatch.setattr(layout, "RESTORED", tmp_path / "copies")
+    monkeypatch.setattr(copies, "names", lambda: {"default": NAME})
+    monkeypatch.setattr(copies, "find_later_migrations", lambda alias, copy: [])
+    with pytest.raises(DeployError, match=r"^litefs_deploy restore 'noon' is not a time .* Nothing was changed\.$"):
+        copies.restore_copies("noon")
+    with pytest.raises(DeployError) as error:
+        copies.restore_copies("2020-01-01 12:00")
+    (moment,) = re.findall(r"litefs_deploy restore '(.*)' \(after\)\. Nothing was changed\.$", str(error.value))
+    found = copies.restore_copies(moment)
+    printed = call(tmp_path, "litefs_restore", NAME, "--at", moment, "--output", str(tmp_path / "new"))
+    assert found["files"] == [f"/litefs/{NAME}"]
+    assert found["lines"] == [printed.splitlines()[0].removeprefix(f"{tmp_path / 'new'}: ")]
+    assert (tmp_path / "copies" / NAME).read_bytes() == node.state
+    assert format_size(len(node.state)) in printed

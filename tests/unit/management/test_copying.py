@@ -15,9 +15,10 @@ from django.core.management.base import OutputWrapper
 from django.db import connections
 from django.test import override_settings
 
+from litefs_django.db.command_output import format_size
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying
-from litefs_django.management.base import command_errors, format_size
+from litefs_django.management.base import command_errors
 from litefs_django.management.copying import CopyError, count_rows, find_database
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.replacing import check_room
