@@ -42,7 +42,8 @@ _PAGES_PER_STEP = 4096
 # Bytes. Linux's read-ahead limit on a FUSE mount (mm/readahead.c, force_page_cache_ra).
 _READ_AHEAD = 128 << 10
 
-_SCHEMA = "litefs_copy"
+_SCHEMA = "litefs_copy"  # the name under which a copy is attached
+_MAX_REPORTED = 5  # errors of an integrity check
 
 
 class CopyError(LiteFSError):
@@ -66,7 +67,8 @@ def find_database(name: str) -> DatabaseWrapper:
     is_path = Path(name).parent == settings.mount_path
     file = Path(name).name if is_path else name
     aliases = {database.name: database.alias for database in settings.databases}
-    if alias := name if name in aliases.values() else aliases.get(file):
+    alias = name if name in aliases.values() else aliases.get(file)
+    if alias:
         return cast(DatabaseWrapper, connections[alias])
     # The mount is empty while LiteFS restarts, and other users may have no access to its data.
     traces = [settings.mount_path / f"{file}-pos", settings.data_path / "dbs" / file]
@@ -78,7 +80,7 @@ def find_database(name: str) -> DatabaseWrapper:
         )
     # The first database's ENGINE and OPTIONS may load extensions that this one needs, too.
     like = connections.settings[settings.databases[0].alias] if aliases else {"ENGINE": conf.ENGINE}
-    alias = str(settings.mount_path / file) if file in connections else file
+    alias = str(settings.mount_path / file) if file in connections else file  # an entry of DATABASES has that name
     with suppress(ConnectionDoesNotExist):
         return cast(DatabaseWrapper, connections[alias])  # of an earlier call
     connections[alias] = ConnectionHandler({DEFAULT_DB_ALIAS: {}, alias: {**like, "NAME": file}})[alias]
@@ -87,7 +89,7 @@ def find_database(name: str) -> DatabaseWrapper:
 
 @contextmanager
 def open_reader(database: DatabaseWrapper) -> Iterator[DatabaseWrapper]:
-    """Open another connection. Do this before commits are blocked: receivers of connection_created may write."""
+    """Open a second connection. Do this before commits are blocked: receivers of connection_created may write."""
     reader = database.copy()
     try:
         connect(reader)
@@ -164,6 +166,7 @@ def backup(
     target: sqlite3.Connection,
     progress: InterruptibleProgress,
     label: str,
+    *,
     buffer: WalBuffer | None = None,
     check: Callable[[], None] = lambda: None,
 ) -> None:
@@ -243,7 +246,7 @@ def check_integrity(cursor: sqlite3.Cursor, name: str, schema: str = "main") -> 
 
     SQLite cannot check a table with a collation or function that is not registered. The result names these tables.
     """
-    if not _check(cursor, name, f"{schema}.integrity_check(5)"):
+    if not _check(cursor, name, f"{schema}.integrity_check({_MAX_REPORTED})"):
         return "integrity check passed"
     reasons = {
         table: _check(cursor, name, f"{schema}.integrity_check({_quoted(table)})")
@@ -265,7 +268,7 @@ def _check(cursor: sqlite3.Cursor, name: str, pragma: str) -> str:
             raise
         found = [str(error)]
     if found != ["ok"]:
-        raise CopyError(f"{name} is damaged. SQLite reports: {'; '.join(found[:5])}.")
+        raise CopyError(f"{name} is damaged. SQLite reports: {'; '.join(found[:_MAX_REPORTED])}.")
     return ""
 
 
@@ -280,6 +283,7 @@ def count_rows(cursor: sqlite3.Cursor, schema: str = "main") -> dict[str, int]:
 
 
 def table_names(cursor: sqlite3.Cursor, schema: str) -> list[str]:
+    """Return the site's tables, without virtual ones and those of SQLite and of the backend."""
     cursor.execute(
         f"SELECT name FROM {schema}.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
         "AND sql NOT LIKE 'CREATE VIRTUAL%'"

@@ -1,24 +1,35 @@
-"""Find the migrations that a database on LiteFS lacks, for litefs_migrate and litefs_check."""
+"""Find the migrations that a database on LiteFS lacks on a node, for litefs_migrate and litefs_check."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import cast
+from typing import NamedTuple, cast
 
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.migrations.executor import MigrationExecutor
 
 from litefs_django import conf
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.health.deploy_commands import (
-    with_command,
-)
+from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.health.deploy_commands import with_command
+from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.migrating.progress import describe_partly_unapplied
 
-_TIMEOUT = 5.0  # seconds
+_TIMEOUT = 5.0  # seconds for reading a database
+SYNC_TIMEOUT = 1.0  # seconds for a transaction to reach another node, which normally takes milliseconds
+_SYNC_PAUSE = 0.02
+
+
+class LocalDatabase(NamedTuple):
+    """A database on this node, by its file name."""
+
+    name: str
+    txid: int
+    lacks_migrations: bool
 
 
 def find_missing_migrations(database: DatabaseWrapper) -> tuple[str, str] | None:
@@ -44,6 +55,31 @@ def find_missing_migrations(database: DatabaseWrapper) -> tuple[str, str] | None
     (first, _), *others = plan
     more = f" and {len(others)} more" if others else ""
     return f"{name} lacks {first.app_label}.{first.name}{more}.", fix
+
+
+def describe_missing(database: DatabaseWrapper) -> str:
+    """Return what the database lacks on this node with the fix, or why it cannot be read; "" if it has all."""
+    try:
+        return " ".join(find_missing_migrations(database) or ())
+    except (OperationalError, MountError) as error:
+        return str(error)
+
+
+def compare_node(node: str, peers: Peers, local: Sequence[LocalDatabase]) -> list[str]:
+    """Return what another node lacks, by its positions. Raise LiteFSApiError if it does not answer."""
+    deadline = time.monotonic() + SYNC_TIMEOUT
+    while True:
+        txids = {name: position.txid for name, position in peers.client(node).positions().items()}
+        problems = []
+        for database in local:
+            txid = txids.get(database.name, 0)
+            if database.lacks_migrations and txid <= database.txid:
+                problems.append(f"{node}: {database.name} lacks migrations, as on this node.")
+            elif txid < database.txid:
+                problems.append(f"{node}: {database.name} is behind this node.")
+        if not problems or any(database.lacks_migrations for database in local) or time.monotonic() > deadline:
+            return problems
+        time.sleep(_SYNC_PAUSE)
 
 
 def check_migrations() -> Iterator[Finding]:

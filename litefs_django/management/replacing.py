@@ -6,7 +6,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 from litefs_django._litefs.config.own_litefs import is_own_litefs
@@ -21,7 +21,10 @@ from litefs_django.management.wal_buffer import WalBuffer
 
 
 def make_directory(database: DatabaseWrapper, command: str, on_replica: str) -> Path:
-    """Return the directory for the copies, created if missing. Raise CopyError if this node is not the primary."""
+    """Return the directory for the copies, created if missing. Raise CopyError if `command` cannot run here.
+
+    `on_replica` is the advice for a node that is not the primary.
+    """
     database_file = database.database_file
     database_file.mount.check_access()
     if database_file.mount.device() is None:
@@ -51,12 +54,13 @@ def make_directory(database: DatabaseWrapper, command: str, on_replica: str) -> 
 
 def wal_size(database: DatabaseWrapper) -> int:
     """Return the bytes that the WalBuffer copies at its start. The file keeps the largest size that it has had."""
-    with suppress(FileNotFoundError):
+    try:
         return Path(f"{database.database_file.path}-wal").stat().st_size
-    return 0
+    except FileNotFoundError:
+        return 0
 
 
-def part(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFile:
+def temporary_file(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFile:
     return AtomicFile(directory / f"{database.database_file.path.name}-{purpose}")
 
 
@@ -66,7 +70,8 @@ def check_room(directory: Path, needed: int, subject: str) -> None:
         raise CopyError(f"The disk of {directory} has {format_size(free)} free; {subject} needs {format_size(needed)}.")
 
 
-def vacuum_into(cursor: sqlite3.Cursor, schema: str, path: Path, task: str, advice: str) -> None:
+def vacuum_into(cursor: sqlite3.Cursor, schema: str, path: Path, *, task: str, advice: str) -> None:
+    """Write a compact copy of a schema to `path`. `task` and `advice` are for the error if SQLite cannot do that."""
     try:
         cursor.execute(f"VACUUM {schema} INTO ?", [str(path)])
     except sqlite3.OperationalError as error:
@@ -81,12 +86,14 @@ def write_pages(
     path: Path,
     buffer: WalBuffer,
     progress: InterruptibleProgress,
+    *,
     label: str,
     check: Callable[[], None] = lambda: None,
 ) -> None:
+    """Replace the database's pages by those of the file `path`, and commit. `copying.backup` explains the rest."""
     with closing(copying.open_plain_file(path, "mode=ro")) as source, closing(buffer):
         try:
-            copying.backup(source, database.connection, progress, label, buffer, check)
+            copying.backup(source, database.connection, progress, label, buffer=buffer, check=check)
         except CopyError:
             # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
             if database.connection.role.refresh() is Role.GONE:

@@ -61,6 +61,7 @@ class ResumableMigrate(migrate.Command):
         super().migration_progress_callback(action, migration, fake)
 
     def _prepare(self, migration: Migration) -> None:
+        """Replace the migration's operations, until it has run, by ones that record their progress."""
         steps = Steps(migration, self._connection)
         self._running = (migration, steps)
         self._is_committed = False
@@ -121,7 +122,8 @@ def _start_buffer(database: Any, *, spills_early: bool) -> None:
 
 
 def _has_python(migration: Migration) -> bool:
-    return not all(changes_only_schema(it) or type(it) is RunSQL for it in migration.operations)
+    """Return True if the migration may run the site's own code, as a subclass of RunSQL can."""
+    return not all(changes_only_schema(operation) or type(operation) is RunSQL for operation in migration.operations)
 
 
 def _keeps_all_data(operation: Operation) -> bool:
@@ -134,16 +136,17 @@ def _without_erasing(connection: Any) -> Iterator[None]:
 
     Debian's SQLite overwrites them with zeros, which doubles what LiteFS has to write and to replicate.
     """
+    is_chosen = "secure_delete" in connection.settings_dict["OPTIONS"].get("init_command", "").lower()
     with connection.cursor() as cursor:
-        is_chosen = "secure_delete" in connection.settings_dict["OPTIONS"].get("init_command", "").lower()
-        if is_changed := not is_chosen and cursor.execute("PRAGMA main.secure_delete").fetchall() == [(1,)]:
+        must_change = not is_chosen and cursor.execute("PRAGMA main.secure_delete").fetchall() == [(1,)]
+        if must_change:
             cursor.execute("PRAGMA main.secure_delete = FAST")
     opened = connection.connection
     try:
         yield
     finally:
-        with suppress(sqlite3.Error):  # the connection is closed
-            if is_changed:
+        if must_change:
+            with suppress(sqlite3.Error):  # the connection is closed
                 opened.execute("PRAGMA main.secure_delete = ON").close()
 
 

@@ -10,7 +10,7 @@ from litefs_django.forwarding import function_caller, function_calls
 
 
 def _do_nothing() -> None:
-    pass
+    """The replica calls this on the primary by its dotted path, so later versions must keep that."""
 
 
 _NAME = function_calls.register(_do_nothing)

@@ -37,7 +37,10 @@ class WalBuffer:
         return self._mounted is not None
 
     def start(self, *, has_written: bool = True) -> None:
-        """Redirect the following frames, unless that is done. The transaction must hold SQLite's write lock."""
+        """Redirect the following frames, unless that is done. The transaction must hold SQLite's write lock.
+
+        With `has_written=False`, the transaction has no frames yet, so only the committed ones are copied.
+        """
         if self._descriptor is None or self._mounted is not None:
             return
         file = self._connection.database_file
@@ -47,7 +50,8 @@ class WalBuffer:
             (file.settings.data_path / "dbs" / file.path.name / "wal").open("rb") as current,
         ):
             # SQLite also reads pages from the WAL. In a backup, it has written the first ones already.
-            self._copy(current.fileno(), buffer.fileno(), 0, "Reading", None if has_written else self._committed_end())
+            end = os.fstat(current.fileno()).st_size if has_written else self._committed_end()
+            self._copy("Reading", current.fileno(), buffer.fileno(), offset=0, end=end)
             self._mounted = os.dup(self._descriptor)
             os.dup2(buffer.fileno(), self._descriptor, inheritable=False)
 
@@ -60,7 +64,8 @@ class WalBuffer:
             if header != wal.read_header(self._mounted):  # SQLite has begun a new log
                 os.pwrite(self._mounted, header, 0)
                 os.fsync(self._mounted)  # as SQLite does: after a power loss, it would apply a part of the old log
-            self._copy(self._descriptor, self._mounted, self._committed_end(), "Writing")
+            end = os.fstat(self._descriptor).st_size
+            self._copy("Writing", self._descriptor, self._mounted, offset=self._committed_end(), end=end)
             self.close()
 
     def close(self) -> None:
@@ -78,9 +83,7 @@ class WalBuffer:
         assert self._descriptor is not None
         return wal.end_of_frames(self._descriptor, committed_frames(index))
 
-    def _copy(self, source: int, target: int, offset: int, label: str, end: int | None = None) -> None:
-        if end is None:
-            end = os.fstat(source).st_size
+    def _copy(self, label: str, source: int, target: int, *, offset: int, end: int) -> None:
         while offset < end:
             data = os.pread(source, min(_CHUNK, end - offset), offset)
             if not data:

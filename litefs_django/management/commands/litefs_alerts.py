@@ -40,10 +40,11 @@ class Command(LiteFSCommand):
             raise CommandError("Add --test to send a test message.", returncode=2)
         configured = require_supervised_settings()
         alerts = configured.alerts or AlertsConfig()
-        text = f"Sent by {configured.cluster.this_name}. This is only a test, so visitors notice nothing."
-        messages = (
-            dict.fromkeys(alerts.channels, ("Test of alerts", text)) if test else json.loads(os.environ[MESSAGES])
-        )
+        if test:
+            text = f"Sent by {configured.cluster.this_name}. This is only a test, so visitors notice nothing."
+            messages = dict.fromkeys(alerts.channels, ("Test of alerts", text))
+        else:
+            messages = json.loads(os.environ[MESSAGES])
         failed = []
         with alert_channels.without_logging():
             senders = {channel: _make_sender(alerts, channel, *message) for channel, message in messages.items()}
@@ -80,6 +81,7 @@ def _advice(channel: str, error: str) -> str:
 
 
 def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) -> Callable[[], str]:
+    """Return a function that sends the message to one channel, and returns its error or ""."""
     if channel not in alerts.channels:
         return lambda: "it is no longer in the settings, so restart litefs_run"
     subject = f"{alerts.site or one_line(alert_channels.default_site_name())}: {subject}"

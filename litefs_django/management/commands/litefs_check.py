@@ -1,10 +1,12 @@
+"""`manage.py litefs_check`: check the settings, this machine and the running cluster."""
+
 from __future__ import annotations
 
 import json
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 
 from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
@@ -14,10 +16,7 @@ from litefs_django import conf
 from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Finding, Level
-from litefs_django._litefs.health.deploy_commands import (
-    TEST_ALERTS,
-    with_command,
-)
+from litefs_django._litefs.health.deploy_commands import TEST_ALERTS, with_command
 from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_disabled_node, check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
@@ -27,6 +26,7 @@ from litefs_django.management.windows import refuse_litefs_on_windows
 
 # The system checks of each subject have the tag "litefs_" and its name.
 SUBJECTS = ("settings", "project", "machine", "binary", "directories", "port")
+# These warnings are about alerts, so their fix ends with a test.
 _COMMANDS = {f"litefs_django.{code}": TEST_ALERTS for code in ("W050", "W051", "W052")}
 _FOR_A_DEPLOY = (
     "These fixes are for litefs_deploy. LITEFS and LITEFS_DEPLOY belong in litefs_settings.py, which it writes. For "
@@ -49,7 +49,7 @@ class Command(LiteFSCommand):
         )
 
     def handle(self, *, format: str, site: bool, verbosity: int, **options: object) -> None:
-        findings = list(_site_findings() if site else _findings())
+        findings = _site_findings() if site else list(_findings())
         count = Counter(finding.level for finding in findings)
         if format == "json":
             listed = list(map(asdict, findings))
@@ -80,13 +80,12 @@ def _findings() -> Iterator[Finding]:
     refuse_litefs_on_windows()
     for subject in SUBJECTS:
         messages = run_checks(tags=[f"litefs_{subject}"], include_deployment_checks=True)
-        shown = sorted((message for message in messages if not message.is_silenced()), key=lambda each: str(each.id))
-        yield from (_as_finding(subject, message) for message in shown)
-        if subject == "settings" and check_settings(None):
+        problems = _as_findings(subject, sorted(messages, key=lambda message: str(message.id)))
+        yield from problems
+        if subject == "settings" and check_settings(None):  # all other checks need valid settings
             return
-        if shown:
-            continue
-        if summary := _summary_if_ok(subject, conf.read()):
+        summary = "" if problems else _summary_if_ok(subject, conf.read())
+        if summary:
             yield Finding("ok", subject, summary)
     if sys.platform == "linux":
         from litefs_django._litefs.diagnosis.checkup import check_up
@@ -104,18 +103,20 @@ def _findings() -> Iterator[Finding]:
 
 
 def _findings_while_disabled() -> Iterator[Finding]:
-    errors = [each for each in check_disabled_node(None) if not each.is_silenced()]
-    yield from (replace(_as_finding("settings", each), level="error") for each in errors)
+    errors = _as_findings("settings", check_disabled_node(None))
+    yield from (replace(finding, level="error") for finding in errors)
     if not errors:
         yield Finding("warning", "settings", disabled_message(), disabled_hint())
-    yield from (_as_finding("settings", each) for each in check_unknown_keys(None) if not each.is_silenced())
+    yield from _as_findings("settings", check_unknown_keys(None))
 
 
-def _site_findings() -> Iterator[Finding]:
-    shown = [message for message in local_data_warnings() if not message.is_silenced()]
-    yield from (_as_finding("site", message) for message in shown)
-    if not shown:
-        yield Finding("ok", "site", "no data found that would stay on one node")
+def _site_findings() -> list[Finding]:
+    problems = _as_findings("site", local_data_warnings())
+    return problems or [Finding("ok", "site", "no data found that would stay on one node")]
+
+
+def _as_findings(subject: str, messages: Iterable[CheckMessage]) -> list[Finding]:
+    return [_as_finding(subject, message) for message in messages if not message.is_silenced()]
 
 
 def _as_finding(subject: str, message: CheckMessage) -> Finding:

@@ -1,3 +1,5 @@
+"""`manage.py litefs_export NAME FILE`: copy a database into a plain file while the site runs."""
+
 from __future__ import annotations
 
 import os
@@ -28,7 +30,8 @@ _WRITE_VERSION = 18  # offset in SQLite's header: 1 with a rollback journal, 2 i
 
 class Command(LiteFSCommand):
     help = "Copies a database to a plain SQLite file, on any node, while the site runs."
-    # `is_checked` is False for a temporary copy. `others` has a path for each further database of the same moment.
+    # For litefs_deploy: `is_checked=False` skips the integrity check of a temporary copy. `others` maps further
+    # aliases to the paths of their copies, which all get the same moment.
     stealth_options = ("is_checked", "others")
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -102,14 +105,14 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         progress.step("Writing")
         size = format_size(part.path.stat().st_size)
         part.put(target)
-    if lag:
-        role = f"a replica that last heard from its primary {lag:.1f} s before"
-    elif lag == 0:
-        role = "the primary"
-    else:
-        role = "a replica that has never heard from a primary"
     node = database_file.settings.cluster.this_name
-    return f"{name} at {position}, from {node!r}, {role}; {size}, {checked}."
+    return f"{name} at {position}, from {node!r}, {_describe_role(lag)}; {size}, {checked}."
+
+
+def _describe_role(lag: float | None) -> str:
+    if lag is None:
+        return "a replica that has never heard from a primary"
+    return f"a replica that last heard from its primary {lag:.1f} s before" if lag else "the primary"
 
 
 def _export_together(targets: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress) -> None:
@@ -130,6 +133,7 @@ def _export_together(targets: Mapping[DatabaseWrapper, Path], progress: Interrup
 
 @contextmanager
 def _block_commits(database: DatabaseWrapper) -> Iterator[None]:
+    """Keep other writers out, so that a snapshot that begins in the block has the right position."""
     copying.connect(database)
     with database.cursor() as cursor:
         cursor.execute("BEGIN IMMEDIATE")
@@ -151,7 +155,7 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
     file = database.database_file
     directory = file.settings.data_path / "dbs" / file.path.name
     begin = file.mount.position(file.path.name)
-    if begin is None or not _is_complete(directory):
+    if begin is None or not _is_wal_empty(directory):
         return None
     with (directory / "database").open("rb", buffering=0) as source, path.open("r+b") as target:
         if os.pread(source.fileno(), 1, _WRITE_VERSION) == b"\1" and file.mount.is_primary(file.path.name):
@@ -174,7 +178,8 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
     return end
 
 
-def _is_complete(directory: Path) -> bool:
+def _is_wal_empty(directory: Path) -> bool:
+    """Return True if LiteFS's directory of a database shows that no transaction is only in the WAL."""
     try:
         return not (directory / "wal").stat().st_size
     except FileNotFoundError:

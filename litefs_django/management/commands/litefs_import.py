@@ -1,3 +1,5 @@
+"""`manage.py litefs_import NAME FILE`: replace a database (db/backends/sqlite3/DESIGN.md, "Imports")."""
+
 from __future__ import annotations
 
 import sqlite3
@@ -28,7 +30,12 @@ from litefs_django.management.wal_buffer import WalBuffer
 
 # An import needs this many times the size of FILE: for the checked copy, and LiteFS's WAL, LTX file and database.
 _COPIES = 4
-_MUCH_SPACE = 1_000_000  # bytes
+_MUCH_SPACE = 1_000_000  # unused bytes from which litefs_shrink is suggested
+
+# SQLite's file header (https://sqlite.org/fileformat.html#the_database_header).
+_MAGIC = b"SQLite format 3\0"
+_VERSIONS = slice(18, 20)  # for writing and for reading
+_WAL_VERSION = 2
 
 
 class Command(LiteFSCommand):
@@ -48,14 +55,14 @@ class Command(LiteFSCommand):
                     database, "litefs_import", "Copy FILE there and run litefs_import on it."
                 )
                 size = _file_size(database, file)
-                replaced = copying.database_size(database)
-                needed = _COPIES * max(size, replaced) + replaced + replacing.wal_size(database)
+                old_size = copying.database_size(database)
+                needed = _COPIES * max(size, old_size) + old_size + replacing.wal_size(database)
                 replacing.check_room(directory, needed, "the import")
-                part = stack.enter_context(replacing.part(directory, database, "import"))
+                part = stack.enter_context(replacing.temporary_file(directory, database, "import"))
                 with self.progress() as progress:
                     content = _copy_and_check(database, file, part.path, progress)
-                question = f"Replace {name}, now {format_size(replaced)}, on all nodes with {file} ({content})"
-                if replaced and interactive and not confirm(question):
+                question = f"Replace {name}, now {format_size(old_size)}, on all nodes with {file} ({content})"
+                if old_size and interactive and not confirm(question):
                     raise CommandError("Nothing was imported. Use --noinput to import without a question.")
                 with self.progress() as progress:
                     source = _convert(database, part.path, directory, stack, progress)
@@ -68,8 +75,8 @@ class Command(LiteFSCommand):
         with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
             _checkpoint(database, progress)  # after the temporary copies are deleted: it needs their space
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
-        if replaced - content.size >= _MUCH_SPACE:
-            self.log(f"The database keeps its size of {format_size(replaced)}. litefs_shrink makes it smaller.")
+        if old_size - content.size >= _MUCH_SPACE:
+            self.log(f"The database keeps its size of {format_size(old_size)}. litefs_shrink makes it smaller.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,12 +132,13 @@ def _copy_and_check(database: DatabaseWrapper, file: Path, path: Path, progress:
 
 
 def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
+    """Copy FILE to `path` without changing it, also while another program writes to it."""
     with file.open("rb") as opened:
-        header = opened.read(100)
-    if header[:16] != b"SQLite format 3\0":
+        header = opened.read(_VERSIONS.stop)
+    if not header.startswith(_MAGIC):
         raise CopyError(f"{file} is {'not a SQLite database' if header else 'empty'}.")
     # In WAL mode and not open: with immutable=1 SQLite creates no files beside it.
-    is_closed = 2 in header[18:20] and not exists(file.with_name(f"{file.name}-wal"))
+    is_closed = _WAL_VERSION in header[_VERSIONS] and not exists(file.with_name(f"{file.name}-wal"))
     try:
         with closing(copying.open_plain_file(file, f"mode=ro{'&immutable=1' if is_closed else ''}")) as original:
             original.execute("BEGIN")
@@ -160,14 +168,14 @@ def _convert(
         if page_size == wanted and not auto_vacuum:
             return path
         progress.step(f"Converting to pages of {wanted} bytes")
-        part = stack.enter_context(replacing.part(directory, database, "converted"))
+        part = stack.enter_context(replacing.temporary_file(directory, database, "converted"))
         copied.execute(f"PRAGMA {schema}.page_size = {wanted}")
         copied.execute(f"PRAGMA {schema}.auto_vacuum = NONE")
         advice = (
             f"Convert it with a newer sqlite3 program: PRAGMA page_size = {wanted}; PRAGMA auto_vacuum = NONE; VACUUM;"
         )
         task = f"convert the file to pages of {wanted} bytes without auto_vacuum"
-        replacing.vacuum_into(copied, schema, part.path, task, advice)
+        replacing.vacuum_into(copied, schema, part.path, task=task, advice=advice)
         return part.path
 
 
@@ -188,7 +196,7 @@ def _replace(
         old.connection.execute("ROLLBACK")
         damage = carry_over(kept, path) if kept else ""
         _pad(path, size)
-        replacing.write_pages(database, path, buffer, progress, "Importing")
+        replacing.write_pages(database, path, buffer, progress, label="Importing")
         is_committed = True
         try:
             return _Done(old.position, begin_snapshot(new_reader), kept, damage)
@@ -220,9 +228,10 @@ def _pad(path: Path, size: int) -> None:
 
 
 def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: InterruptibleProgress) -> Path:
+    """Copy the old content into a file. `litefs_deploy restore` finds it by the TXID in its name."""
     target = directory / f"{database.database_file.path.name}-{old.position.txid:016x}"
     copying.read_into_cache(database, progress)
-    with replacing.part(directory, database, "kept") as part:
+    with replacing.temporary_file(directory, database, "kept") as part:
         copying.copy(old.connection, part.path, progress, "Copying the old content")
         part.put(target)
     return target

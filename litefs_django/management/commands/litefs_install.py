@@ -1,3 +1,5 @@
+"""`manage.py litefs_install`: find or build LiteFS, and list what else this machine needs."""
+
 from __future__ import annotations
 
 import os

@@ -1,3 +1,5 @@
+"""`manage.py litefs_members`: list or change the members of a Raft cluster."""
+
 from __future__ import annotations
 
 from django.core.management.base import CommandError, CommandParser

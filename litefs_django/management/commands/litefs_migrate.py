@@ -1,3 +1,5 @@
+"""`manage.py litefs_migrate`: each node can run it, but only the primary migrates. The others wait for the result."""
+
 from __future__ import annotations
 
 import math
@@ -6,7 +8,6 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
 from typing import cast
 
 from django.conf import settings as django_settings
@@ -20,13 +21,13 @@ from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litef
 from litefs_django._litefs.config.settings import ClusterConfig
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
 from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask
-from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.db.migrating import progress
 from litefs_django.management.base import LiteFSCommand, command_errors
-from litefs_django.management.missing_migrations import find_missing_migrations
+from litefs_django.management.missing_migrations import SYNC_TIMEOUT, LocalDatabase, compare_node, describe_missing
 from litefs_django.management.resumable_migrate import (
     create_command,
     delete_failures,
@@ -40,11 +41,9 @@ if sys.platform != "win32":  # there, the command runs only without LiteFS
     from litefs_django.db.backends.sqlite3.database_file import Role
     from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
-_PAUSE = 0.5
+_PAUSE = 0.5  # seconds between two attempts
 # Seconds between two lines that say what a replica still waits for. It changes with every migration.
 _LOG_INTERVAL = 10.0
-# Seconds in which --check expects another node to have the latest transaction. It normally takes milliseconds.
-_SYNC_TIMEOUT = 1.0
 _PROMOTION_DELAY = 2.0  # seconds between two questions whether the primary will migrate
 _DOUBT_TIMEOUT = 30.0  # seconds that a person waits for the evidence; a failover takes less
 _RECORD_TIMEOUT = 10.0  # seconds to wait for the lock, which a deployed node takes for each retry
@@ -54,7 +53,7 @@ class Command(LiteFSCommand):
     help = "Migrates the databases on LiteFS on the primary. On a replica waits until the migrations are replicated."
 
     _may_be_lost = False  # True once an attempt has made or found changes that the cluster has not confirmed
-    _in_doubt_since = math.inf
+    _in_doubt_since = math.inf  # the time.monotonic() since which the cluster has not confirmed them
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
@@ -82,7 +81,7 @@ class Command(LiteFSCommand):
         self, *, check: bool, promote: bool, timeout: float, record: Sequence[str] | None = None, **options: object
     ) -> None:
         refuse_litefs_on_windows()
-        if not timeout >= 0:
+        if not timeout >= 0:  # also for "nan"
             raise CommandError(f"--timeout {timeout:g}: give 0 or more seconds.")
         self._stdout = options.get("stdout")
         self._stderr = options.get("stderr")
@@ -110,7 +109,10 @@ class Command(LiteFSCommand):
             self._migrate_or_wait(alias, deadline, timeout, may_promote=promote and settings.has_relay)
 
     def _record(self, id: str, count: str) -> None:
-        """Do not migrate: this release may lack the migration, or have another version of it."""
+        """Store how many operations of an interrupted migration are applied.
+
+        This does not migrate, because this release may lack the migration, or have another version of it.
+        """
         match = re.fullmatch(r"(.+)/([^/]+)/([0-9a-f]{12}|undone)", id)
         if match is None or match[1] not in conf.databases() or not count.isdecimal():
             raise CommandError(f"--record {id} {count}: copy the ID from the error, and give a number of operations.")
@@ -127,7 +129,10 @@ class Command(LiteFSCommand):
         self.log(f"Recorded the progress of migration {name}. Now run the command that failed again.")
 
     def _migrate_or_wait(self, alias: str, deadline: float, timeout: float, *, may_promote: bool) -> None:
-        """Raise CommandError if this node lacks migrations at `deadline` (time.monotonic()), or if one fails."""
+        """Migrate if this node is the primary, or becomes it. Otherwise, wait until the migrations have arrived.
+
+        Raise CommandError if one fails, or if this node still lacks some at `deadline` (time.monotonic()).
+        """
         last_reason = ""
         next_line = 0.0
         next_promotion = time.monotonic() + _PROMOTION_DELAY
@@ -152,7 +157,10 @@ class Command(LiteFSCommand):
         self.log(f"Database {alias!r} has all migrations{where}.")
 
     def _needs_evidence(self) -> bool:
-        """False before a node's server starts: it must serve reads also without a primary or a standby."""
+        """Return True if the cluster has to confirm the migrations.
+
+        A node that is starting normally skips that, because it must serve reads also without a primary or a standby.
+        """
         return self._may_be_lost or not is_supervised()
 
     def _try_to_promote(self, alias: str) -> bool:
@@ -163,13 +171,13 @@ class Command(LiteFSCommand):
         primary = nodes.primary()
         if primary is None or primary.name == settings.cluster.this_name:
             return False
-        status = ask_status(peers_from_settings(settings), primary.name, _SYNC_TIMEOUT)
+        status = ask_status(peers_from_settings(settings), primary.name, SYNC_TIMEOUT)
         if not status.application or status.migrating:
             return False
         # This node may only lag behind.
         database = cast(DatabaseWrapper, connections[alias])
         position = status.positions.get(database.database_file.path.name)
-        if not nodes.wait_for(position, _SYNC_TIMEOUT, alias) or not _missing_migrations(database):
+        if not nodes.wait_for(position, SYNC_TIMEOUT, alias) or not describe_missing(database):
             return False
         self.log(f"{primary.name} serves a release without these migrations, so this node takes the primary role.")
         try:
@@ -182,7 +190,7 @@ class Command(LiteFSCommand):
         return True
 
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
-        """Return why the cluster may still lack migrations, "" if it has saved all."""
+        """Make one attempt. Return why the cluster may still lack migrations, "" if it has saved all."""
         file = database.database_file
         if self._may_be_lost:
             doubt = Evidence(file).find_doubt()
@@ -203,7 +211,7 @@ class Command(LiteFSCommand):
     def _migrate_if_primary(self, database: DatabaseWrapper) -> str:
         """Migrate if this node is the primary. Return why it still lacks migrations, "" if it has all."""
         if not _is_primary(database):
-            return _missing_migrations(database)
+            return describe_missing(database)
         with closing(open_lock(database.database_file, migration_lock_path)) as lock:
             if not lock.acquire(timeout=0):
                 return f"another litefs_migrate is migrating database {database.alias!r}."
@@ -248,18 +256,19 @@ class Command(LiteFSCommand):
         local = []
         for database in databases:
             evidence = Evidence(database.database_file)
-            if reason := _missing_migrations(database):
+            if reason := describe_missing(database):
                 problems.append(f"{cluster.this_name}: {reason}")
             elif doubt := evidence.find_doubt():
                 problems.append(f"{cluster.this_name}: {describe_doubt(database.alias, doubt)}")
-            txid = _txid(database)
-            if txid is not None:
-                local.append(_LocalDatabase(database.database_file.path.name, txid, lacks_migrations=bool(reason)))
+            file = database.database_file
+            with suppress(MountError):  # without its own position, this node cannot compare the others
+                position = file.mount.position(file.path.name)
+                local.append(LocalDatabase(file.path.name, position.txid if position else 0, bool(reason)))
         unreachable = []
         peers = peers_from_settings(conf.get_settings())
         for node in cluster.others:
             try:
-                problems += _compare(node.name, peers, local)
+                problems += compare_node(node.name, peers, local)
             except LiteFSApiError as error:
                 unreachable.append(node.name)
                 self.stderr.write(self.style.WARNING(f"{node.name} was not checked: {error}"))
@@ -274,23 +283,8 @@ class Command(LiteFSCommand):
         self.log(f"All nodes have all migrations{exceptions}.")
 
 
-@dataclass(frozen=True, slots=True)
-class _LocalDatabase:
-    """A database on this node, by file name."""
-
-    name: str
-    txid: int
-    lacks_migrations: bool
-
-    def problem_at(self, txid: int) -> str:
-        """Return why a node at this TXID lacks migrations, "" if it does not or that is unknown."""
-        if self.lacks_migrations and txid <= self.txid:
-            return f"{self.name} lacks migrations, as on this node."
-        return f"{self.name} is behind this node." if txid < self.txid else ""
-
-
 def _ordered_aliases() -> list[str]:
-    """Begin with the database of the uploads, because a migration of another one may store a file."""
+    """Return the databases on LiteFS. That of the uploads is first, because any migration may store a file."""
     aliases = list(conf.databases())
     if "litefs_django.files.router.FilesRouter" in django_settings.DATABASE_ROUTERS:
         aliases.sort(key=lambda alias: alias != "files")
@@ -317,29 +311,6 @@ def _failures(alias: str) -> set[tuple[int, str]]:
         _discard_connection(alias)
 
 
-def _txid(database: DatabaseWrapper) -> int | None:
-    """Return the database's TXID on this node, 0 if there is no database, None if LiteFS does not answer."""
-    try:
-        position = database.database_file.mount.position(database.database_file.path.name)
-    except MountError:
-        return None
-    return position.txid if position else 0
-
-
-def _compare(node: str, peers: Peers, local: Sequence[_LocalDatabase]) -> list[str]:
-    """Return what another node lacks, by its positions. Raise LiteFSApiError if it does not answer."""
-    deadline = time.monotonic() + _SYNC_TIMEOUT
-    while True:
-        txids = {name: position.txid for name, position in peers.client(node).positions().items()}
-        problems = []
-        for database in local:
-            if problem := database.problem_at(txids.get(database.name, 0)):
-                problems.append(problem)
-        if not problems or any(each.lacks_migrations for each in local) or time.monotonic() > deadline:
-            return [f"{node}: {problem}" for problem in problems]
-        time.sleep(0.02)
-
-
 def _is_primary(database: DatabaseWrapper) -> bool:
     """True if the database can be opened and this node is the primary."""
     try:
@@ -347,11 +318,3 @@ def _is_primary(database: DatabaseWrapper) -> bool:
         return database.database_file.mount.is_primary(database.database_file.path.name)
     except (OperationalError, MountError):
         return False
-
-
-def _missing_migrations(database: DatabaseWrapper) -> str:
-    """Return which migrations the database lacks on this node and the fix, "" if none."""
-    try:
-        return " ".join(find_missing_migrations(database) or ())
-    except (OperationalError, MountError) as error:
-        return str(error)

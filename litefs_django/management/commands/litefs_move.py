@@ -1,3 +1,5 @@
+"""`manage.py litefs_move ALIAS`: move a site from PostgreSQL or MySQL to SQLite. ../moving/ has the steps."""
+
 from __future__ import annotations
 
 import glob
@@ -30,7 +32,7 @@ class Command(BaseCommand):
         parser.add_argument("alias", metavar="ALIAS", help="The old database's alias in DATABASES. It is only read.")
 
     def handle(self, *, alias: str, verbosity: int, **options: object) -> None:
-        self._step = "opening the databases"
+        self._step = "opening the databases"  # for the message of an error
         try:
             _check_databases(alias)
             with _draft():
@@ -85,6 +87,7 @@ def _copy_table(old: BaseDatabaseWrapper, table: Table) -> None:
 
 
 def _check_databases(alias: str) -> None:
+    """Raise CommandError unless the old database has all migrations, and the new one is empty."""
     if alias == DEFAULT_DB_ALIAS or set(connections) != {DEFAULT_DB_ALIAS, alias} or connection.vendor != "sqlite":
         raise CommandError(f'DATABASES needs exactly two entries: a new SQLite file as "default", and "{alias}".')
     executor = MigrationExecutor(connections[alias])

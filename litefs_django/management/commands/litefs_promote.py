@@ -53,12 +53,13 @@ def _check_loss(settings: LiteFSSettings, name: str, log: Callable[[str], None],
     from litefs_django._litefs.diagnosis.status import cluster_status  # only on Linux
 
     status = cluster_status(settings)
-    node = next((node for node in status.nodes if node.name == name), None)
-    if node is None:
-        raise CommandError(f'{name!r} is not one of LITEFS["NODES"]: {", ".join(each.name for each in status.nodes)}.')
+    by_name = {node.name: node for node in status.nodes}
+    if name not in by_name:
+        raise CommandError(f'{name!r} is not one of LITEFS["NODES"]: {", ".join(by_name)}.')
     if status.primary is not None:
         raise CommandError(f"{status.primary.name} is the primary. Run litefs_promote without --accept-data-loss.")
-    end = f"ends at {node.written_at:%Y-%m-%d %H:%M:%S} UTC" if node.written_at else "has an unknown age"
+    written_at = by_name[name].written_at
+    end = f"ends at {written_at:%Y-%m-%d %H:%M:%S} UTC" if written_at else "has an unknown age"
     question = f"Continue with the data of {name}, which {end}, and give up anything written later on other nodes"
     log(MAY_BE_REUSED)
     if interactive and not confirm(question):

@@ -141,25 +141,29 @@ class Command(LiteFSCommand):
         with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
             found = [*run_checks(tags=[TAG]), *check_volume(None), *check_apparmor(None)]
         # `prepare` reports E009, together with all else that this machine lacks.
-        found = [each for each in found if each.id != "litefs_django.E009"]
+        found = [message for message in found if message.id != "litefs_django.E009"]
         if settings.has_other_nodes and not settings.cluster.is_listed:
             self._report('WARNING: LITEFS["NODES"] is missing, so this machine runs alone, and replicates nothing.')
         is_cluster = len(settings.cluster.data_nodes) > 1
         if not settings.databases or (is_cluster and "default" in other_sqlite_files()):
             # The node would look healthy, and not replicate the site's data.
-            found = [each for each in found if each.id != "litefs_django.W001"]
+            found = [message for message in found if message.id != "litefs_django.W001"]
             for message in engine_warnings():
                 message.level = ERROR
                 found.append(message)
-        found = [each for each in found if not each.is_silenced()]
-        for warning in (each for each in found if not each.is_serious()):
-            self._report(f"WARNING: {warning.msg} {warning.hint}")
-        if errors := [str(each).removeprefix("?: ") for each in found if each.is_serious()]:
+        found = [message for message in found if not message.is_silenced()]
+        for message in found:
+            if not message.is_serious():
+                self._report(f"WARNING: {message.msg} {message.hint}")
+        # Django prints "?" for a message that has no object.
+        errors = [str(message).removeprefix("?: ") for message in found if message.is_serious()]
+        if errors:
             raise CommandError("\n".join(["The system checks have failed:", *errors]))
 
     def _check_role(
         self, settings: LiteFSSettings, command: list[str], *, is_witness: bool, is_bootstrap: bool
     ) -> None:
+        """Raise CommandError if the options contradict this node's place in the settings."""
         if settings.cluster.primary_url is not None:
             raise CommandError(
                 'LITEFS["PRIMARY_URL"] is only for a LiteFS that you start yourself. Replace it with LITEFS["NODES"]. '

@@ -1,4 +1,4 @@
-"""`manage.py litefs_shrink` (db/backends/sqlite3/DESIGN.md, "Shrinking")."""
+"""`manage.py litefs_shrink`: free the unused space of a database (db/backends/sqlite3/DESIGN.md, "Shrinking")."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ _COPIES = 3
 _API_TIMEOUT = 25.0  # seconds; LiteFS waits 10 for its lock, which expires after 30
 _ATTEMPTS = 3
 _IS_READ = "A long read on this node blocks the database. Run the command again when it has ended."
-_UNCHANGED = "No data was lost."
 
 
 class Command(LiteFSCommand):
@@ -53,7 +52,7 @@ class Command(LiteFSCommand):
     def handle(self, *, name: str, interactive: bool, **options: object) -> None:
         database = copying.find_database(name)
         name = f"{database.alias!r} ({database.database_file.path.name})"
-        with command_errors(_UNCHANGED):
+        with command_errors("No data was lost."):
             directory = replacing.make_directory(database, "litefs_shrink", "Run litefs_shrink there.")
             size = copying.database_size(database)
             if not size:
@@ -62,7 +61,7 @@ class Command(LiteFSCommand):
             question = f"Shrink database {name}, now {format_size(size)}, and block its writes meanwhile"
             if interactive and not confirm(question):
                 raise CommandError("Nothing was changed. Use --noinput to begin without a question.")
-            with replacing.part(directory, database, "compact") as part, self.progress() as progress:
+            with replacing.temporary_file(directory, database, "compact") as part, self.progress() as progress:
                 size, new_size = _shrink(database, part.path, progress)
         if new_size < size:
             self.log(f"Database {name} has shrunk from {format_size(size)} to {format_size(new_size)}.")
@@ -71,7 +70,10 @@ class Command(LiteFSCommand):
 
 
 def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> tuple[int, int]:
-    """Return the bytes before and after. No other write comes between the steps, and each leaves the data as it is."""
+    """Shrink the database by way of the temporary file `path`. Return its bytes before and after.
+
+    No other write comes between the steps, and each leaves the data as it is.
+    """
     buffer = WalBuffer(database.connection, path.parent, progress)
     (page_size,) = database.connection.execute("PRAGMA page_size").fetchone()
     position = partial(database.database_file.mount.position, database.database_file.path.name)
@@ -89,7 +91,8 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
         used = path.stat().st_size // page_size
         if used < pages:
             free_pages.append(path, page_size, pages)
-            replacing.write_pages(database, path, buffer, progress, "Writing", partial(check_unchanged, first))
+            check = partial(check_unchanged, first)
+            replacing.write_pages(database, path, buffer, progress, label="Writing", check=check)
             if position() == first:
                 return 0, 0  # LiteFS has ignored the commit, so `run` fails. Any statement could checkpoint it.
             _empty_wal(database, progress)
@@ -109,7 +112,8 @@ def _compact(reader: DatabaseWrapper, path: Path, progress: InterruptibleProgres
     copying.read_into_cache(reader, progress)
     progress.step("Compacting")
     with closing(sqlite3.Cursor(reader.connection)) as cursor:
-        replacing.vacuum_into(cursor, "main", path, "compact this database", "Use a Python with a newer SQLite.")
+        advice = "Use a Python with a newer SQLite."
+        replacing.vacuum_into(cursor, "main", path, task="compact this database", advice=advice)
         progress.step("Checking")
         rows = copying.count_rows(cursor)
     with copying.attach(reader, path) as (cursor, schema):
@@ -128,8 +132,9 @@ def _empty_wal(database: DatabaseWrapper, progress: InterruptibleProgress) -> No
 
 
 def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: InterruptibleProgress) -> None:
+    """Remove the free pages after the first `used` ones, with a transaction that LiteFS applies through its API."""
     file = database.database_file
-    lock = 1 + secrets.randbits(62)
+    lock = 1 + secrets.randbits(62)  # LiteFS accepts any id above 0
     name = file.path.name
     litefs = LiteFSClient(ConfigGenerator(file.settings).local_url, _API_TIMEOUT)
     position = file.mount.position(name)
@@ -160,6 +165,7 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
 
 
 def _lock(litefs: LiteFSClient, file: DatabaseFile, lock: int, progress: InterruptibleProgress) -> None:
+    """Take LiteFS's lock of the database. New reads wait meanwhile. Raise CopyError if a running one is too long."""
     readers_file = file.readers_file(file.node_file.generation())
     for _ in range(_ATTEMPTS):
         progress.step("Waiting for readers")

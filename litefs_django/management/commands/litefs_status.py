@@ -1,3 +1,5 @@
+"""`manage.py litefs_status`: print the state of the cluster, as a table or as JSON."""
+
 from __future__ import annotations
 
 import json
@@ -21,7 +23,7 @@ from litefs_django.db.command_output import format_size
 from litefs_django.management.base import LiteFSCommand, refuse_old_supervisor, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
-_MUCH_SPACE = 10_000_000  # bytes
+_MUCH_SPACE = 10_000_000  # unused bytes from which litefs_shrink is suggested
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -65,8 +67,8 @@ class Command(LiteFSCommand):
             found = unreplicated.dismiss(data_path)
         except OSError as error:
             raise CommandError(f"{data_path / unreplicated.DIRECTORY} cannot be removed: {error.strerror}.") from error
-        for each in found:
-            self.stdout.write(f"Removed: {each}")
+        for removed in found:
+            self.stdout.write(f"Removed: {removed}")
         if not found:
             self.stdout.write("There is nothing to dismiss.")
 
@@ -105,8 +107,7 @@ class Command(LiteFSCommand):
 def _lease_rows(lease: Lease, this: str) -> Iterator[tuple[str, str]]:
     yield "LEASE", f"{lease.holder or 'not held'}{_expiry(lease.expires_in)}"
     yield "TERM", f"{lease.term}, " + (f"leader {lease.leader}" if lease.leader else "no leader known")
-    voters = (f"{name} {_voter_note(name, is_reached, this)}".rstrip() for name, is_reached in lease.voters.items())
-    yield "VOTERS", ", ".join(voters)
+    yield "VOTERS", ", ".join(_describe_voter(lease, name, this) for name in lease.voters)
     if not lease.votes:
         yield "VOTES", lease.vote_status
 
@@ -129,9 +130,9 @@ def _standby_row(status: ClusterStatus) -> Iterator[tuple[str, str]]:
 
 
 def _role_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
-    nodes = [node for node in status.nodes if node.reason or node.distance is not None]
     if len(status.nodes) <= 1:
         return
+    nodes = [node for node in status.nodes if node.reason or node.distance is not None]
     for node in nodes:
         role = "standby" if node.name in status.standbys else node.role or "replica"
         distance = "" if node.distance is None else f", {node.distance * 1000:.1f} ms from the primary"
@@ -167,10 +168,11 @@ def _expiry(seconds: float | None) -> str:
     return ", expired; no other node can take it before a Raft leader is elected"
 
 
-def _voter_note(name: str, is_reached: bool, this: str) -> str:
+def _describe_voter(lease: Lease, name: str, this: str) -> str:
     if name == this:
-        return "(here)"
-    return "" if is_reached else "(unreachable)"
+        return f"{name} (here)"
+    is_reached = lease.voters[name]
+    return name if is_reached else f"{name} (unreachable)"
 
 
 def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:
@@ -181,10 +183,11 @@ def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:
         return
     lag = "not connected" if node.lag is None else f"{node.lag:.3f} s"
     candidate = {True: "yes", False: "no", None: ""}[node.is_candidate]
-    first = (name, node.role, candidate, "" if node.is_primary else lag)
+    cells = (name, node.role, candidate, "" if node.is_primary else lag)
     databases = [(database, str(position)) for database, position in sorted(node.positions.items())]
-    for index, database in enumerate(databases or [("", "")]):
-        yield *(first if index == 0 else ("",) * len(first)), *database
+    for database in databases or [("", "")]:
+        yield cells + database
+        cells = ("", "", "", "")  # only the first row names the node
 
 
 def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:

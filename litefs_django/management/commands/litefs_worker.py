@@ -1,3 +1,5 @@
+"""`manage.py litefs_worker`: the worker of django-tasks-db, which also repeats the tasks that were interrupted."""
+
 from __future__ import annotations
 
 import logging
@@ -45,17 +47,20 @@ class Command(DatabaseWorker):
         self.configure_logging(options["verbosity"])
         run_id = current_run_id()
         for result in _running_tasks(options["backend_name"], options["queue_name"], options["exclude_queues"]):
-            run_ids = [worker_id.rpartition("@")[2] for worker_id in result.worker_ids if "@" in worker_id]
-            if (
-                run_ids[-1:] == [run_id]
-                and sum(one == other for one, other in pairwise([*run_ids, run_id])) >= MAX_CRASHES
-            ):
+            if _has_crashed_too_often(result.worker_ids, run_id):
                 _fail(result)
             else:
                 result.status = "READY"
                 result.save(update_fields=["status"])
         options["worker_id"] = f"{options['worker_id'][: _MAX_ID_LENGTH - len(run_id) - 1]}@{run_id}"
         super().handle(**options)
+
+
+def _has_crashed_too_often(worker_ids: list[str], run_id: str) -> bool:
+    """Return True if an interrupted task has just killed its worker, and has reached the limit with that."""
+    run_ids = [worker_id.rpartition("@")[2] for worker_id in worker_ids if "@" in worker_id]
+    crashes = [earlier == later for earlier, later in pairwise([*run_ids, run_id])]
+    return sum(crashes) >= MAX_CRASHES and crashes[-1]
 
 
 def _lock_queues(backend: str, queues: str, excluded: str) -> object:

@@ -1,4 +1,4 @@
-"""Reads a table on both sides as the site does: through the ORM, but without managers."""
+"""Compares a table of both databases. It reads them as the site does: through the ORM, but without managers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from django.db import DataError, Error, connection, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import GeneratedField, QuerySet
 
-from litefs_django.management.moving.rows import CHANGE
-from litefs_django.management.moving.tables import BATCH, ChangedValueError, Table
+from litefs_django.management.moving.tables import BATCH, CHANGE, ChangedValueError, Table
 
 
 def compare(old: BaseDatabaseWrapper, table: Table) -> int:
@@ -70,13 +69,14 @@ def _compare_row(table: Table, key: object, *sides: QuerySet[Any]) -> int:
         for old in before:
             if isinstance(old, Exception):
                 fix = "Django cannot read this value. Change it in the old database."
-                raise ChangedValueError(table, key, column, old, ..., fix)
+                raise ChangedValueError(table, key, column, old=old, fix=fix)
             if not any(_is_same(old, new) for new in after):
-                raise ChangedValueError(table, key, column, old, after[0], _find_fix(field, old))
+                raise ChangedValueError(table, key, column, old=old, new=after[0], fix=_find_fix(field, old))
     return len(before)
 
 
 def _read_field(rows: QuerySet[Any], key: object, name: str) -> list[Any]:
+    """Return a field of each row with this key. If that fails, or there is no row, return the exception instead."""
     try:
         return [row[0] for row in _values(rows.filter(pk=key), [name])] or [LookupError("no row has this primary key")]
     except Exception as error:
@@ -85,13 +85,13 @@ def _read_field(rows: QuerySet[Any], key: object, name: str) -> list[Any]:
 
 
 def _raise_unless_from_value(error: Exception) -> None:
-    """A field's own code can raise anything for a value."""
+    """Raise a database's error again, unless a value has caused it. A field's own code can raise anything for one."""
     if isinstance(error, Error) and not isinstance(error, DataError):
         raise error
 
 
 def _values(rows: QuerySet[Any], names: list[str]) -> list[list[Any]]:
-    """Return times in UTC: in other zones, Python's == is wrong in the hour that repeats."""
+    """Return these fields of each row, with times in UTC. In other zones, == is wrong in the hour that repeats."""
 
     def normalize(value: Any) -> Any:
         if isinstance(value, datetime) and settings.USE_TZ:
@@ -132,7 +132,7 @@ def _count(database: BaseDatabaseWrapper, table: str) -> int:
 
 
 def _use_old_names(old: BaseDatabaseWrapper, table: Table, execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
-    """Models take their names from the default database, which does not shorten them."""
+    """Execute a query with the old names. Models take theirs from the default database, which shortens none."""
     assert table.model is not None
     quote = old.ops.quote_name
     name = quote(table.model._meta.db_table)
