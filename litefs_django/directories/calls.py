@@ -28,7 +28,7 @@ logger = logging.getLogger("litefs_django.directories")
 
 SPARE_SPACE = 32 << 20  # bytes that files leave free for the other databases
 _PAUSE = 0.05  # seconds between two attempts
-_KEEP_CALLS = 86400 * 10**9  # nanoseconds
+_KEEP_CALLS = 86400 * 10**9  # nanoseconds for which the id of a change is stored
 
 
 class Outcome(NamedTuple):
@@ -53,19 +53,19 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
     if time.monotonic() < _Outage.noticed_at + timeout and node.primary() is None:
         _Outage.noticed_at = time.monotonic()
         raise as_error(errno.EROFS)
-    number = errno.EROFS
+    may_be_saved = False
     while True:
         try:
             outcome = _attempt(call, directory, name, arguments, data)
         except (DatabaseError, MountError) as error:
-            if isinstance(error.__cause__, DiskFull) and number != errno.EIO:
+            if isinstance(error.__cause__, DiskFull) and not may_be_saved:
                 raise as_error(errno.ENOSPC) from error
             if isinstance(error, CommitOutcomeUnknown):
-                number = errno.EIO
+                may_be_saved = True
             if time.monotonic() > deadline:
                 logger.error("cannot change the shared directory %r: %s", directory, error)
                 _Outage.noticed_at = time.monotonic()
-                raise as_error(number) from error
+                raise as_error(errno.EIO if may_be_saved else errno.EROFS) from error
             time.sleep(_PAUSE)
         else:
             _Outage.noticed_at = -math.inf
@@ -78,12 +78,12 @@ def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], dat
     from litefs_django.forwarding import function_caller  # a primary never needs its memory
 
     encoded = base64.b64encode(data).decode()
-    return Outcome(
-        *function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}, catches_up=False)
-    )
+    result = function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}, catches_up=False)
+    return Outcome(*result)
 
 
 def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> Outcome:
+    """Run a replica's change. Replicas call this function by its dotted path."""
     return _apply(call, directory, name, arguments, base64.b64decode(encoded))
 
 
@@ -91,10 +91,10 @@ _REMOTE_NAME = function_calls.register(apply_change)
 
 
 def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
+    """Run the change in one transaction, unless the database already has the id `call`."""
     with database.connected() as connection:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
-            changes = Changes(cursor, directory)
-            changes.data = data
+            changes = Changes(cursor, directory, data)
             _create_tables(changes)
             # A repeated call writes, too. Its commit then confirms that of the first one.
             sql = "INSERT INTO litefs_calls VALUES (%s, 1) ON CONFLICT (id) DO UPDATE SET attempts = attempts + 1"

@@ -21,6 +21,8 @@ _SWEPT_CHUNKS = 32  # in one transaction
 
 
 class NewFile(NamedTuple):
+    """A small file for `Changes.add_files`. Its `mark` records that it has been copied."""
+
     path: str
     size: int
     mode: int
@@ -29,12 +31,14 @@ class NewFile(NamedTuple):
 
 
 class Changes(Tree):
-    """Nodes call these methods by name, so their names and arguments stay the same in later versions.
+    """One transaction. Nodes call these methods by name, so their names and arguments stay the same in later versions.
 
     `data` is the part of a file that comes with the call.
     """
 
-    data = b""
+    def __init__(self, cursor: Any, directory: str, data: bytes) -> None:
+        super().__init__(cursor, directory)
+        self.data = data
 
     def add_part(self, content: str, offset: int) -> None:
         """Add `data` to a content that no entry has yet."""
@@ -98,6 +102,7 @@ class Changes(Tree):
         entry = self._get(path)
         self._check_replaceable(path, entry, is_directory=is_directory)
         self._delete(path, entry)
+        self._touch_parent(path)
         if entry.content:
             self._expire(entry.content, KEEP_REPLACED)
 
@@ -108,20 +113,16 @@ class Changes(Tree):
         replaced = self.find(new)
         if replaced is not None:
             self._check_replaceable(new, replaced, is_directory=entry.is_directory)
-        for path, each in ((old, entry), *self.descendants(old)):
-            self._delete(path, each, touches_parent=path == old)
-            if path == old:
-                self._put(new, entry._replace(changed=time.time_ns()), replaced)
-            else:
-                self._write(new + path.removeprefix(old), each)
+        descendants = list(self.descendants(old))
+        self._delete(old, entry)
+        self._touch_parent(old)
+        self._put(new, entry._replace(changed=time.time_ns()), replaced)
+        for path, descendant in descendants:
+            self._delete(path, descendant)
+            self._write(new + path.removeprefix(old), descendant)
 
     def set_attributes(self, path: str, permissions: int | None, modified: int | None) -> None:
-        entry = self._get(path)._replace(changed=time.time_ns())
-        if permissions is not None:
-            entry = entry._replace(mode=stat.S_IFMT(entry.mode) | permissions)
-        if modified is not None:
-            entry = entry._replace(modified=modified)
-        self._write(path, entry)
+        self._write(path, self._get(path).with_attributes(permissions, modified))
 
     def add_marks(self, marks: Sequence[str]) -> None:
         for mark in marks:
@@ -181,16 +182,14 @@ class Changes(Tree):
         sql = "INSERT OR REPLACE INTO litefs_entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s)"
         self.rows(sql, self.directory, *split(path), *entry)
 
-    def _delete(self, path: str, entry: Entry, *, touches_parent: bool = True) -> None:
+    def _delete(self, path: str, entry: Entry) -> None:
         sql = "DELETE FROM litefs_entries WHERE directory = %s AND parent = %s AND name = %s"
         self.rows(sql, self.directory, *split(path))
-        if touches_parent:
-            self._touch_parent(path)
         if not entry.is_directory:
             self.add_marks([marker(path.removeprefix("/"))])
 
     def _touch_parent(self, path: str) -> None:
-        """Raise OSError if another node has removed the parent."""
+        """Update the times of the path's parent. Raise OSError if another node has removed it."""
         parent, _ = split(path)
         entry = self._get(parent)
         if not entry.is_directory:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import sqlite3
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import DELETED, marker
 from litefs_django.directories.changes import NewFile
@@ -40,9 +41,9 @@ def bring_along(store: Store, directory: str | Path, report: Callable[[int, int]
     Replace nothing. Raise OSError if the cluster cannot save anything. Call `report(done, total)` for each entry.
     """
     brought = Brought()
-    total = sum(1 for _ in _walk(str(directory), Brought()))
+    total = sum(1 for _ in _walk(str(directory), failures={}))
     batch = _Batch(store, brought)
-    for done, (name, path) in enumerate(_walk(str(directory), brought)):
+    for done, (name, path) in enumerate(_walk(str(directory), brought.failures)):
         if report is not None:
             report(done, total)
         is_added = batch.add(name, path)
@@ -52,19 +53,26 @@ def bring_along(store: Store, directory: str | Path, report: Callable[[int, int]
     return brought
 
 
+class _SmallFile(NamedTuple):
+    name: str
+    local_path: str
+    content: bytes
+    new: NewFile
+
+
 class _Batch:
     """Stores small files together, because a commit costs more than reading a hundred of them."""
 
     def __init__(self, store: Store, brought: Brought) -> None:
         self._store = store
         self._brought = brought
-        self._files: dict[NewFile, tuple[str, bytes]] = {}  # with the local path and the content
+        self._files: list[_SmallFile] = []
         self._size = 0
         self._max_size = store.part_size()
         self._is_possible = True
 
     def add(self, name: str, path: str) -> bool:
-        """Return False if this is not an ordinary small file."""
+        """Add a file, and save the batch if it is full. Return False if this is not an ordinary small file."""
         if not self._is_possible or _is_reserved(name):
             return False
         try:
@@ -77,38 +85,39 @@ class _Batch:
         except (OSError, UnicodeError):  # `_bring` reports it
             return False
         new = NewFile(f"/{name}", len(content), status.st_mode | stat.S_IWUSR, status.st_mtime_ns, mark)
-        self._files[new] = (path, content)
+        self._files.append(_SmallFile(name, path, content, new))
         self._size += new.size
         if len(self._files) >= _BATCH_FILES or self._size >= self._max_size:
             self.save()
         return True
 
     def save(self) -> None:
-        """Raise OSError if the cluster cannot save anything."""
+        """Store the files that have not been copied before. Raise OSError if the cluster cannot save anything."""
         files = self._files
-        self._files = {}
+        self._files = []
         self._size = 0
-        marks = [mark for file in files for mark in (file.mark, marker(file.path[1:]))]
+        marks = [mark for file in files for mark in (file.new.mark, marker(file.name))]
         known = self._store.query(lambda tree: tree.find_marks(marks))
-        missing = [file for file in files if file.mark not in known]
-        has_used_name = any(marker(file.path[1:]) in known for file in missing)
+        missing = [file for file in files if file.new.mark not in known]
+        has_used_name = any(marker(file.name) in known for file in missing)
         if missing and not has_used_name:
             try:
-                self._store.add_files(missing, b"".join(files[file][1] for file in missing))
+                self._store.add_files([file.new for file in missing], b"".join(file.content for file in missing))
             except AttributeError:  # the primary has format 7
                 self._is_possible = False
             except OSError as error:
                 if error.errno in _OF_THE_CLUSTER:
                     raise
             else:
-                self._brought.copied += [file.path[1:] for file in missing]
+                self._brought.copied += [file.name for file in missing]
                 return
         # Some name is taken, or has been. Each file then gets its own result.
         for file in missing:
-            _bring(self._store, file.path[1:], files[file][0], self._brought)
+            _bring(self._store, file.name, file.local_path, self._brought)
 
 
 def _bring(store: Store, name: str, path: str, brought: Brought) -> None:
+    """Copy one entry, and record the result. Raise OSError if the cluster cannot save anything."""
     try:
         if stat.S_ISDIR(os.lstat(path).st_mode):
             _bring_directory(store, name)
@@ -123,27 +132,28 @@ def _bring(store: Store, name: str, path: str, brought: Brought) -> None:
 
 
 def _mark(name: str, digest: bytes) -> str:
+    """Return the mark that records the copy of a file with this content."""
     return hashlib.sha256(name.encode() + digest).hexdigest()[:32]
 
 
 def fingerprint(directory: str) -> str:
     """Return a text that changes when a local directory gets anything to bring along."""
     result = hashlib.sha256()
-    unreadable = Brought()
+    unreadable: dict[str, str] = {}
     for name, path in _walk(directory, unreadable):
         result.update(ascii(name).encode())
         with suppress(OSError):  # `bring_along` reports it
             status = os.lstat(path)
             result.update(ascii((status.st_ino, status.st_size, status.st_mtime_ns)).encode())
-    result.update(ascii(unreadable.failures).encode())
+    result.update(ascii(unreadable).encode())
     return result.hexdigest()
 
 
-def _walk(directory: str, brought: Brought) -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of each entry, except the directories that have entries."""
+def _walk(directory: str, failures: dict[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of each file and empty directory. Add unreadable directories to `failures`."""
 
     def record(error: OSError) -> None:
-        brought.failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
+        failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
 
     for parent, directories, files in os.walk(directory, onerror=record):
         relative = os.path.relpath(parent, directory)
@@ -155,8 +165,8 @@ def _walk(directory: str, brought: Brought) -> Iterator[tuple[str, str]]:
 
 
 def _bring_directory(store: Store, name: str) -> None:
-    mark = hashlib.sha256(f"{name}/".encode()).hexdigest()[:32]
-    if not store.query(lambda tree: tree.has_mark(mark)):
+    mark = _mark(f"{name}/", b"")
+    if not store.has_mark(mark):
         _refuse_reserved(name)
         _make_directories(store, f"/{name}")
         store.change("add_marks", [mark])
@@ -170,6 +180,7 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         mark = _mark(name, digest)
+        # The file has been copied before, or the site has deleted its name.
         if store.query(lambda tree: tree.has_mark(mark) or (tree.has_mark(marker(name)) and not tree.find(f"/{name}"))):
             return
         entry = Entry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
@@ -218,10 +229,12 @@ def stored_digest(store: Store, path: str) -> bytes | None:
     return digest.digest()
 
 
-def directory_names() -> list[str]:
-    """Return the name of each shared directory that the database has, also of those that are no longer mounted."""
-    rows = Store("").query(lambda tree: tree.rows("SELECT DISTINCT directory FROM litefs_entries"))
-    return [name for (name,) in rows]
+def directory_names(copy: Path) -> list[str]:
+    """Return the shared directories in a copy of the database, also those that are no longer mounted."""
+    with closing(sqlite3.connect(copy)) as connection:
+        if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'litefs_entries'").fetchone():
+            return []
+        return [name for (name,) in connection.execute("SELECT DISTINCT directory FROM litefs_entries")]
 
 
 def write_out(store: Store, target: Path) -> int:

@@ -38,7 +38,7 @@ _OPTIONS = {"init_command": "PRAGMA cache_size = -400"}  # kB; Linux has the pag
 
 # There are far more threads than connections, so a connection cannot belong to a thread.
 _idle: list[Any] = []
-_file: list[Path] = []  # set by `plain_file`
+_file: Path | None = None  # set by `plain_file`
 
 
 @contextmanager
@@ -61,8 +61,8 @@ def connected() -> Iterator[Any]:
 
 def _create() -> Any:
     values: dict[str, Any] = {"ENGINE": conf.ENGINE, "NAME": NAME, "OPTIONS": _OPTIONS}
-    if _file:
-        values |= {"ENGINE": "django.db.backends.sqlite3", "NAME": _file[0]}
+    if _file is not None:
+        values |= {"ENGINE": "django.db.backends.sqlite3", "NAME": _file}
     connection = ConnectionHandler({DEFAULT_DB_ALIAS: {}, ALIAS: values}).create_connection(ALIAS)
     connection.inc_thread_sharing()
     return connection
@@ -71,17 +71,18 @@ def _create() -> Any:
 @contextmanager
 def plain_file(path: Path) -> Iterator[None]:
     """In the block, this process uses a file instead of the database on LiteFS."""
+    global _file
     close()
-    _file[:] = [path]
+    _file = path
     try:
         yield
     finally:
         close()
-        _file.clear()
+        _file = None
 
 
 def is_on_litefs() -> bool:
-    return not _file
+    return _file is None
 
 
 def close() -> None:

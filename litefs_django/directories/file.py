@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import stat
 import tempfile
 import threading
 import time
@@ -71,7 +70,7 @@ class File:
         is_same = stored.content == self.entry.content or (self.is_empty and not stored.size)
         return is_same and not stored.is_directory and not self.error
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         if self.error:
             raise as_error(self.error)
 
@@ -90,7 +89,7 @@ class File:
             return os.pread(self._copy.fileno(), size, offset)
 
     def write(self, data: bytes | memoryview, offset: int | None) -> None:
-        """Append if `offset` is None."""
+        """Write into the copy, at its end if `offset` is None."""
         with self._changing():
             if offset is not None:
                 self._appended_at = None
@@ -111,14 +110,6 @@ class File:
                     self.replaces = None  # the new content does not depend on the old one
             os.ftruncate(self._prepare_copy(size), size)
             self._set_size(size)
-
-    def set_attributes(self, permissions: int | None, modified: int | None) -> None:
-        entry = self.entry._replace(changed=time.time_ns())
-        if permissions is not None:
-            entry = entry._replace(mode=stat.S_IFREG | permissions)
-        if modified is not None:
-            entry = entry._replace(modified=modified)
-        self.entry = entry
 
     def save(self) -> None:
         """Return when the cluster has saved the changes."""
@@ -197,9 +188,9 @@ class File:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """After an error, the copy lacks a part, and must never be stored."""
+        """Lock the file for a change. After an error, the copy lacks a part, so the file refuses further changes."""
         with self.lock:
-            self.check()
+            self.raise_if_failed()
             try:
                 yield
             except OSError as error:

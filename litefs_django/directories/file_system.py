@@ -28,7 +28,10 @@ _MAX_TIME = 2**63 - 1  # nanoseconds, in the year 2262; the largest number that 
 
 
 class FileSystem:
-    """The methods run in many threads. `handle` is the number that `open`, `create` or `open_directory` has chosen."""
+    """One mount. Its methods run in many threads.
+
+    `handle` is the number that `open`, `create` or `open_directory` has chosen.
+    """
 
     def __init__(self, store: Store) -> None:
         self.names = Namespace(store)
@@ -61,13 +64,16 @@ class FileSystem:
         return fuse.as_name(inode.number, inode.entry)
 
     def _find_reserved(self, path: str, thread: int) -> Inode | None:
-        """If a mark is for the thread's last removal, its entry has that removal's time, for SharedStorage."""
+        """Return the directory of the marks, or a mark in it.
+
+        If the mark is for the thread's last removal, it has the time of that, so SharedStorage can allow a replacement.
+        """
         if path == _MARKS:
             with self._inodes.lock:
                 return self._inodes.assign(path, NEW_ROOT)
         mark = path[1:]
         self._store.catch_up_with_rows(path)
-        if not self._store.query(lambda tree: tree.has_mark(mark), path):
+        if not self._store.has_mark(mark, path):
             return None
         own_mark, removed_at = self._removers.get(thread, ("", 0))
         with self._inodes.lock:
@@ -170,7 +176,7 @@ class FileSystem:
             self.names.release(file)
 
     def check_access(self, request: Request, wanted: int) -> None:
-        """All callers count as the owner, who is the user of litefs_run."""
+        """Raise EACCES unless the mode allows this access. Each caller counts as the user of litefs_run."""
         entry = self._inode(request).entry
         allowed = (entry.mode & stat.S_IRWXU) >> 6
         if request.user == 0:
@@ -223,7 +229,10 @@ class FileSystem:
         return file
 
     def _require_newest(self, file: File, thread: int) -> None:
-        """After ESTALE, Linux looks up the name again, but only once. So the second attempt must not fail."""
+        """Raise ESTALE if another node has replaced the file.
+
+        Linux then looks up the name again, but only once. So the second attempt must not fail.
+        """
         attempt = (thread, file.path)
         if attempt in self._reopening:
             self._reopening.discard(attempt)

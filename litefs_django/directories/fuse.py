@@ -28,7 +28,12 @@ ROOT = 1  # the inode number of the mount itself
 NAME_MAX = 255  # bytes
 
 # The attributes that a `set_attributes` request changes.
-SET_MODE, SET_USER, SET_GROUP, SET_SIZE, SET_TIME, WITH_HANDLE = 1, 2, 4, 8, 32, 64
+SET_MODE = 1 << 0
+SET_USER = 1 << 1
+SET_GROUP = 1 << 2
+SET_SIZE = 1 << 3
+SET_TIME = 1 << 5
+WITH_HANDLE = 1 << 6
 
 _MAX_THREADS = 1000  # many calls can be waiting for a primary
 _IDLE_THREADS = 4
@@ -37,7 +42,8 @@ _MAX_BACKGROUND = 64  # reads ahead, and releases, which may have to save
 _MAX_PAGES = (1 << 20) // mmap.PAGESIZE  # for one read; each request costs a query
 # ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES, PARALLEL_DIROPS and MAX_PAGES
 _CAPABILITIES = 1 | 1 << 3 | 1 << 5 | 1 << 18 | 1 << 22
-_KEEP_CACHE, _NO_FLUSH = 1 << 1, 1 << 5
+_KEEP_CACHE = 1 << 1
+_NO_FLUSH = 1 << 5
 _UNKNOWN_INODE = 0xFFFFFFFF
 
 _REQUEST = struct.Struct("=4xIQQI4xI4x")  # opcode, id, inode, user, thread
@@ -47,7 +53,7 @@ _REFUSED = {6: errno.EPERM, 13: errno.EPERM, 39: errno.ENOTTY}  # symbolic link,
 
 
 class Request(NamedTuple):
-    """`thread` is 0 for Linux itself, and for a process that this one cannot see."""
+    """The header of a request. `thread` is 0 for Linux itself, and for a process that this one cannot see."""
 
     inode: int
     user: int
@@ -167,7 +173,8 @@ class Server:
 
     def _answer(self, message: bytes) -> None:
         opcode, request_id, *fields = _REQUEST.unpack_from(message)
-        number, reply = 0, b""
+        number = 0
+        reply = b""
         try:
             reply = self._call(opcode, Request(*fields), memoryview(message)[_REQUEST.size :])
         except OSError as error:
@@ -230,14 +237,14 @@ def as_name(inode: int, entry: Entry) -> bytes:
 
 def _pack_attributes(inode: int, entry: Entry, links: int) -> bytes:
     times = (entry.modified, entry.modified, entry.changed)
-    seconds, nanoseconds = zip(*(divmod(each, 10**9) for each in times), strict=True)
+    seconds, nanoseconds = zip(*(divmod(time, 10**9) for time in times), strict=True)
     blocks = (entry.size + 511) // 512
     rest = (entry.mode, links, os.getuid(), os.getgid(), CHUNK_SIZE)
     return struct.pack("=3Q3q3I4I4xI4x", inode, entry.size, blocks, *seconds, *nanoseconds, *rest)
 
 
 def as_handle(handle: int, *, needs_flush: bool = True) -> bytes:
-    """Linux may keep an inode's pages from one open() to the next, because it sees each change of them."""
+    """Return the reply to open(). Linux may keep the inode's cached pages, because it sees each change of them."""
     return struct.pack("=QI4x", handle, _KEEP_CACHE | (0 if needs_flush else _NO_FLUSH))
 
 

@@ -75,7 +75,10 @@ class Handles:
         return handle
 
     def flush(self, handle: Handle, thread: int) -> None:
-        """Linux calls this for each close(), also of a copy of the descriptor that was never used."""
+        """Save the file if this is the last close() of a process that has changed it (DESIGN.md, rule 6).
+
+        Linux calls this for each close(), also of a copy of the descriptor that was never used.
+        """
         file = handle.file
         if handle.process is None or not (file.is_changed or file.error):
             return
@@ -91,7 +94,7 @@ class Handles:
         file.save()
 
     def _has_other_descriptor(self, handle: Handle, thread: int) -> bool:
-        """Shells and NumPy close copies of a descriptor, and then go on writing.
+        """Return True if the process can still write. Shells and NumPy close copies of a descriptor, and go on writing.
 
         /proc does not show the handle of a descriptor. If that is in doubt, return False, so that close() saves.
         """
@@ -103,11 +106,11 @@ class Handles:
 
     def _is_needed_by_others(self, file: File) -> bool:
         """Return True if a killed writer's inode must stay, because other processes write to it, or may lock it."""
-        others = [each for each in self._handles.copy().values() if each.file is file and not each.is_killed]
-        return any(each.process is not None or file.is_empty for each in others)
+        others = [handle for handle in self._handles_of(file) if not handle.is_killed]
+        return any(handle.process is not None or file.is_empty for handle in others)
 
     def remove(self, handle: Handle) -> None:
-        """Linux calls this after the last close(), and after the end of all memory maps, which may have written."""
+        """End a handle after its last close() and memory map. Save the file, because a map may have written."""
         file = handle.file
         del self._handles[handle.number]
         # With the lock, no new handle can truncate the file between the check and the saving.
@@ -116,7 +119,10 @@ class Handles:
                 file.save()
 
     def _writers_of(self, file: File) -> list[Handle]:
-        return [each for each in self._handles.copy().values() if each.file is file and each.process is not None]
+        return [handle for handle in self._handles_of(file) if handle.process is not None]
+
+    def _handles_of(self, file: File) -> list[Handle]:
+        return [handle for handle in self._handles.copy().values() if handle.file is file]
 
     def refuse_journal(self, path: str) -> None:
         """Raise OSError if SQLite is about to create this file, because it writes to a database."""
@@ -133,4 +139,4 @@ def _refuse_database(file: File) -> None:
         "SQLite cannot write to it, because the nodes share only whole files, and no locks. Add the database to "
         f"DATABASES, with the ENGINE {conf.ENGINE}.",
     )
-    file.check()
+    file.raise_if_failed()

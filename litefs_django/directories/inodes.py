@@ -21,20 +21,21 @@ _MAX_CLOSED = 1000
 
 @dataclass(eq=False, slots=True)
 class Directory:
-    """`path` is None once this node has removed it. `lookups` counts the replies that Linux has not forgotten."""
+    """The inode of a directory."""
 
     number: int
-    path: str | None
+    path: str | None  # None once this node has removed it
     entry: Entry
-    lookups: int = 0
+    lookups: int = 0  # the replies that Linux has not forgotten
 
 
 Inode = File | Directory
 
 
 class Inodes:
-    """A path gets a new inode when another node changes its content. Handles of the old one keep that.
+    """The inodes of one mount, by number and by path.
 
+    A path gets a new inode when another node changes its content. Handles of the old inode keep the old content.
     Hold `lock` for all methods but `get` and `moving`. Take a file's own lock first.
     """
 
@@ -49,7 +50,7 @@ class Inodes:
         self._moving: list[str] = []
 
     def get(self, number: int) -> Inode:
-        """Raise ESTALE for a file that was dropped. Linux then looks up its name again."""
+        """Return an inode. Raise ESTALE for a file that was dropped: Linux then looks up its name again."""
         try:
             return self._by_number[number]
         except KeyError:
@@ -62,7 +63,7 @@ class Inodes:
         """Return the inode's path, or that of a name in it, once this node neither renames nor removes that."""
         while inode.path is not None:
             path = f"{inode.path}/{name}" if name else inode.path
-            if not any(is_within(path, each) for each in self._moving):
+            if not any(is_within(path, moved) for moved in self._moving):
                 return path
             self.lock.wait()
         return None
@@ -106,14 +107,13 @@ class Inodes:
                 self._drop(inode)
 
     def add_handle(self, file: File) -> None:
-        """Raise as `get`."""
-        self.get(file.number)
+        self.get(file.number)  # raises ESTALE if the file was dropped
         file.handles += 1
         self.open_files.add(file)
         self._closed.pop(file, None)
 
     def remove_handle(self, file: File) -> None:
-        """Call this with the file's lock, too."""
+        """Count a handle's end. Hold the file's own lock, too."""
         file.handles -= 1
         if file.handles:
             return
@@ -158,7 +158,7 @@ class Inodes:
         # A site can have a directory for each upload, so avoid a search of all inodes.
         has_children = new is not None and isinstance(self.at(old), Directory)
         candidates = self._by_number.values() if has_children else {self.at(old), *self.open_files, *self._closed}
-        for inode in [each for each in candidates if each is not None and is_within(each.path, old)]:
+        for inode in [inode for inode in candidates if inode is not None and is_within(inode.path, old)]:
             assert inode.path is not None
             had_name = self.take_name(inode)
             inode.path = None if new is None else new + inode.path.removeprefix(old)
@@ -173,4 +173,4 @@ class Inodes:
 
 
 def is_within(path: str | None, directory: str) -> bool:
-    return path is not None and path.startswith(directory) and path[len(directory) :][:1] in ("", "/")
+    return path is not None and (path == directory or path.startswith(f"{directory}/"))

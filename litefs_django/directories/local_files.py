@@ -54,10 +54,7 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
 
 
 def _has_mark(store: Store, mark: str) -> bool:
-    def find() -> bool:
-        return store.query(lambda tree: tree.has_mark(mark))
-
-    return find() or (store.catch_up("") and find())
+    return store.has_mark(mark) or (store.catch_up("") and store.has_mark(mark))
 
 
 def _read_record(record: Path, fingerprint: str) -> dict[str, str] | None:
@@ -70,6 +67,8 @@ def _read_record(record: Path, fingerprint: str) -> dict[str, str] | None:
 
 
 class _Progress:
+    """Reports a long copy to the log and to the supervisor."""
+
     def __init__(self, mount_path: Path) -> None:
         self._mount_path = mount_path
         self._reported_at = time.monotonic()
@@ -80,7 +79,7 @@ class _Progress:
         self.repeat()
 
     def repeat(self) -> None:
-        """Call this for each part, because one large file can take minutes."""
+        """Report the last counts if that is due. Call this for each part, because one large file can take minutes."""
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL:
             self._reported_at = time.monotonic()
             logger.info("copying the local files of %s: %d of %d", self._mount_path, *self._counts)

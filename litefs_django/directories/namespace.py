@@ -17,7 +17,7 @@ logger = logging.getLogger("litefs_django.directories")
 
 
 class Namespace:
-    """All methods raise OSError. Each inode that they return counts as a lookup."""
+    """Finds, creates and renames inodes. All methods raise OSError. Each inode that they return counts as a lookup."""
 
     def __init__(self, store: Store) -> None:
         self.inodes = Inodes(store)
@@ -38,7 +38,7 @@ class Namespace:
         return inode
 
     def _find_here(self, parent: Inode, name: str = "") -> Inode | None:
-        """Without a `name`, return the newest inode with the path of `parent` itself."""
+        """Return the inode of a name without waiting for replication. Without `name`, use the path of `parent`."""
         queried = entry = None
         while True:
             with self.inodes.lock:
@@ -51,7 +51,7 @@ class Namespace:
                 if state == queried:
                     if entry is None and isinstance(known, File):
                         self.inodes.take_name(known)
-                    return entry and self.inodes.assign(path, entry)
+                    return None if entry is None else self.inodes.assign(path, entry)
             queried = state
             entry = self._store.find(path)
 
@@ -104,6 +104,7 @@ class Namespace:
                 logger.warning("cannot keep the old content of an open file: %s", error.strerror)
 
     def children(self, path: str) -> dict[str, int]:
+        """Return the mode of each name in a directory."""
         self._store.catch_up_with_rows(path)
         unsaved = self._unsaved_children(path)  # first, because they may be saved at any time
         return self._store.query(lambda tree: tree.children(path), path) | unsaved
@@ -111,7 +112,7 @@ class Namespace:
     def _unsaved_children(self, path: str) -> dict[str, int]:
         with self.inodes.lock:
             files = {file.path: file for file in self.inodes.open_files if file is self._find_unsaved(file.path)}
-        return {split(each)[1]: file.entry.mode for each, file in files.items() if each and split(each)[0] == path}
+        return {split(child)[1]: file.entry.mode for child, file in files.items() if child and split(child)[0] == path}
 
     def _find_unsaved(self, path: str | None) -> File | None:
         file = None if path is None else self.inodes.at(path)
@@ -157,7 +158,7 @@ class Namespace:
         with inode.lock:
             if is_newest and not inode.is_changed and inode.path is not None:
                 self._store.change("set_attributes", inode.path, permissions, modified, paths=[inode.path])
-            inode.set_attributes(permissions, modified)
+            inode.entry = inode.entry.with_attributes(permissions, modified)
 
     def _is_only_here(self, path: str) -> bool:
         """Return True for a new file that is not saved yet."""

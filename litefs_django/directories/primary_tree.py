@@ -24,7 +24,7 @@ class NoAnswer(Exception):
 
 
 class PrimaryTree(Tree):
-    """All methods raise NoAnswer."""
+    """A directory whose queries run on the primary. All methods raise NoAnswer."""
 
     def __init__(self, directory: str) -> None:
         super().__init__(None, directory)
@@ -59,6 +59,7 @@ def _call(sql: str, values: Sequence[object]) -> Any:
 
 
 def read_rows(sql: str, values: Sequence[object]) -> list[list[Any]]:
+    """Run a replica's query. Replicas call this function by its dotted path."""
     with database.connected() as connection, connection.cursor() as cursor:
         return [list(map(_to_json, row)) for row in Tree(cursor, "").rows(sql, *values)]
 

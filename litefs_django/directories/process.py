@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import resource
 import signal
@@ -23,6 +24,7 @@ from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.system_calls import limit_free_memory
 from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.directories import callers, calls, fuse, replica
 from litefs_django.directories.changes import KEEP_REPLACED
 from litefs_django.directories.file_system import FileSystem
@@ -32,6 +34,7 @@ from litefs_django.directories.store import Store
 logger = logging.getLogger("litefs_django.directories")
 
 _RETRY_DELAY = 5.0  # seconds
+_KEEP_INTERVAL = KEEP_REPLACED / 6  # an open file gets several chances to copy its content before that expires
 
 
 class Mount(NamedTuple):
@@ -47,7 +50,8 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
     logging.basicConfig(handlers=[handler], level=logging.INFO)
     limit_free_memory()
     with suppress(ValueError, OSError):  # each file that is being written has a temporary copy
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     request_started.send(None)  # the backend keeps its read lock only in a process that serves
     if conf.get_settings().allow_other and not callers.sees_other_users():
         logger.warning(
@@ -77,7 +81,7 @@ def _publish_backlog(txid: int) -> None:
         shared_mounts.record_backlog(conf.get_settings().run_path, txid)
 
 
-def _start(work: Callable[[], None]) -> None:
+def _start(work: Callable[[], object]) -> None:
     """Run a function in a thread. End the process after an error, so that the supervisor starts a new one."""
 
     def run_or_exit() -> None:
@@ -95,10 +99,10 @@ def _serve(mount: Mount, store: Store) -> None:
     # A replica needs the primary's server for this, and that may start only after this node.
     is_brought = node.is_primary() and bring_along()
     if not is_brought:
-        _start(partial(_keep_trying, bring_along))
+        _start(partial(wait_for, bring_along, timeout=math.inf, pause=_RETRY_DELAY))
     device = _mount(mount)
     file_system = FileSystem(store)
-    Loop("old-contents", file_system.names.keep_contents, KEEP_REPLACED / 6).start()
+    Loop("old-contents", file_system.names.keep_contents, _KEEP_INTERVAL).start()
     fuse.Server(device, file_system, _start).serve()
 
 
@@ -119,14 +123,9 @@ def _mount(mount: Mount) -> int:
 
 
 def _set_writable(descriptor: int, *, is_writable: bool) -> None:
-    """fusermount3 needs write access to the local directory. Root does not, and seals it in another way."""
+    """Seal the local directory, or open it for fusermount3. Root needs no write access, and seals with a mount."""
     if os.geteuid() != 0:
         shared_mounts.set_writable(descriptor, is_writable=is_writable)
-
-
-def _keep_trying(attempt: Callable[[], bool]) -> None:
-    while not attempt():
-        time.sleep(_RETRY_DELAY)
 
 
 class _Sweeper:

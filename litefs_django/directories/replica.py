@@ -99,6 +99,8 @@ class _Answer(NamedTuple):
 
 
 class _Answers:
+    """The last answer that any thread has got from the primary."""
+
     last = _Answer({}, None, -math.inf)
 
 
@@ -138,7 +140,7 @@ def catch_up(key: str) -> bool:
 
 
 def _ask(primary: str) -> _Answer:
-    """Raise LiteFSApiError."""
+    """Get the primary's positions, and keep them for `is_ahead_of_rows`. Raise LiteFSApiError."""
     timeline = _timeline()
     began = time.monotonic()
     positions = _peers().client(primary, _ANSWER_TIMEOUT).positions()

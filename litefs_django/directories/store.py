@@ -40,7 +40,7 @@ _next_writer = threading.Lock()  # a semaphore alone would go straight back to a
 
 
 class Store:
-    """`on_outcome` gets the result of each change."""
+    """The shared directory with this name. `on_outcome` gets the result of each change."""
 
     def __init__(self, name: str, on_outcome: Callable[[calls.Outcome], None] = lambda outcome: None) -> None:
         self.name = name
@@ -110,6 +110,9 @@ class Store:
     def find(self, path: str) -> Entry | None:
         return self.query(lambda tree: tree.find(path), path)
 
+    def has_mark(self, mark: str, path: str = "") -> bool:
+        return self.query(lambda tree: tree.has_mark(mark), path)
+
     def read(self, entry: Entry, offset: int, size: int) -> bytes:
         def read(tree: Tree) -> bytes:
             return tree.read(entry, offset, size)
@@ -169,7 +172,8 @@ class Store:
     def sweep(self) -> None:
         self._call("sweep", [])
 
-    def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = bytes) -> calls.Outcome:
+    def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = lambda: b"") -> calls.Outcome:
+        """Run a change when it is its turn. Only then read its data, so that waiting changes need no memory."""
         with _next_writer:
             _writers.acquire()
         try:
@@ -180,6 +184,7 @@ class Store:
         return outcome
 
     def _announce(self, outcome: calls.Outcome, paths: Sequence[str]) -> None:
+        """Wait until this node shows a change, and let the middleware add it to the visitor's position cookie."""
         if not database.is_on_litefs():
             return
         settings = conf.get_settings()
@@ -192,7 +197,7 @@ class Store:
 
 
 def _has_tables(connection: Any) -> bool:
-    """Raise MountError or DatabaseError if that is unknown."""
+    """Return False before the first transaction. Raise MountError or DatabaseError if that is unknown."""
     if database.is_on_litefs() and not connection.database_file.mount.has_file(database.NAME):
         return False
     return bool(connection.introspection.table_names())

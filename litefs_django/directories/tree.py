@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import stat
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -27,6 +28,14 @@ class Entry(NamedTuple):
     @property
     def is_directory(self) -> bool:
         return stat.S_ISDIR(self.mode)
+
+    def with_attributes(self, permissions: int | None, modified: int | None) -> Entry:
+        """Return the entry after chmod() or utime(). None keeps a value."""
+        return self._replace(
+            mode=self.mode if permissions is None else stat.S_IFMT(self.mode) | permissions,
+            modified=self.modified if modified is None else modified,
+            changed=time.time_ns(),
+        )
 
 
 NEW_ROOT = Entry(stat.S_IFDIR | 0o755, 0, 0, 0, None)

@@ -110,7 +110,7 @@ def _unpack_directories(directory: Path) -> None:
         raise DeployError("The disk has too little free space for a copy of the shared directories.")
     paths = dict(conf.read().shared_directories)
     with database.plain_file(copy):
-        for name in copying.directory_names():
+        for name in copying.directory_names(copy):
             if name not in paths:  # an earlier release has shared it
                 target = directory / "no_longer_shared" / quote(name, safe="")
             elif name == MEDIA and is_on_disk("default"):

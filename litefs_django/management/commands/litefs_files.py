@@ -1,13 +1,18 @@
+"""`manage.py litefs_files ACTION`: import, export or clean up uploads.
+
+This module reads the arguments. The actions on a site's own uploads need the models of the optional app, so they are in
+files/actions.py. `export --from` works without that app.
+"""
+
 from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 import sys
 import tarfile
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -77,6 +82,7 @@ class Command(BaseCommand):
                 actions.import_files(directory)
 
     def _unpack(self, file: Path, directory: Path, verbosity: int) -> None:
+        """Write the shared directories in a copy of their database into a new directory."""
         from litefs_django.directories import copying, database  # needs Linux
         from litefs_django.directories.store import Store
 
@@ -85,7 +91,7 @@ class Command(BaseCommand):
         if os.path.lexists(directory):
             raise CommandError(f"{directory} already exists. Name a new directory.")
         with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
-            names = copying.directory_names() if _has_directories(file) else []
+            names = copying.directory_names(file)
             if not names:
                 raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
             for name in names:
@@ -95,13 +101,9 @@ class Command(BaseCommand):
                     self.stdout.write(f"Wrote {count} files into {target}.")
 
 
-def _has_directories(file: Path) -> bool:
-    with closing(sqlite3.connect(file)) as connection:
-        return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'litefs_entries'").fetchone())
-
-
 @contextmanager
 def _as_directory(argument: str) -> Iterator[Path]:
+    """Yield the directory that `import` reads. For "-", that is a temporary one with the archive's files."""
     if argument == "-":
         with tempfile.TemporaryDirectory() as directory:
             _extract_input(directory)
@@ -115,7 +117,10 @@ def _as_directory(argument: str) -> Iterator[Path]:
 
 
 def _extract_input(directory: str) -> None:
-    """Do not use extractall(): before Python 3.11.4, it follows links out of the directory."""
+    """Extract the tar archive on the standard input. Raise CommandError if it has anything but files and directories.
+
+    Before Python 3.11.4, extractall() would follow links out of the directory.
+    """
     try:
         with tarfile.open(fileobj=sys.stdin.buffer, mode="r|*") as archive:
             for member in archive:
