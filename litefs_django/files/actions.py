@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import os
 import posixpath
-from collections.abc import Mapping, Sequence
+import stat
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 
 from django.apps import apps
@@ -24,7 +27,6 @@ from litefs_django.checks.caches_sessions_uploads import is_shared, media_prefix
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import thumbnails
-from litefs_django.files.directory_walk import walk
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.progress import InterruptibleProgress
@@ -32,9 +34,11 @@ from litefs_django.management.progress import InterruptibleProgress
 # A form may save its file long before the row that refers to it.
 _MIN_AGE = timedelta(days=1)
 
+UnusedFiles = Iterator[tuple[str, Callable[[], object]]]  # the name of each, and a function that deletes it
+
 
 class Actions:
-    """The methods raise CommandError."""
+    """Works on the shared directory or on the database, whichever has the uploads. The methods raise CommandError."""
 
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, verbosity: int) -> None:
         self.stdout = stdout
@@ -43,23 +47,39 @@ class Actions:
         self._shared = _shared_storage()
 
     def import_files(self, directory: Path) -> None:
-        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), dict(walk(directory)))
+        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), dict(_walk(directory)))
 
     def export_files(self, directory: Path) -> None:
         target = FileSystemStorage(directory, allow_overwrite=True)
         if self._shared is not None:
-            self._copy(self._shared, target, dict(walk(Path(self._shared.location))))
+            self._copy(self._shared, target, dict(_walk(Path(self._shared.location))))
         else:
             files = MediaFile.objects.exclude(name=None).exclude(name__startswith=DELETED)
             stored = files.order_by("name").values_list("name", flat=True)
             self._copy(DatabaseStorage(), target, dict.fromkeys(map(str, stored)))
 
     def find_unused(self, *, delete: bool, keep: Sequence[str]) -> None:
-        if self._shared is not None:
-            self._find_unused_on_disk(self._shared, delete, keep)
-        else:
+        """Print the files that no row refers to, except those that match a pattern in `keep`."""
+        keep = [*keep, *thumbnails.patterns()]
+        # A failover may undo what this node has read, so a deletion needs the cluster's confirmation.
+        if self._shared is None:
             with confirmed_reads([router.db_for_write(MediaFile)] if delete else []):
-                self._find_unused(delete, keep)
+                self._list(_unused_in_database(_used_names(), keep), delete=delete)
+        else:
+            with confirmed_reads(conf.databases() if delete else []):
+                used = {posixpath.normpath(name) for name in _used_names() if name}
+            self._list(_unused_on_disk(self._shared, used, keep), delete=delete)
+
+    def _list(self, files: UnusedFiles, *, delete: bool) -> None:
+        deleted = 0
+        for name, delete_file in files:
+            if delete:
+                delete_file()
+                deleted += 1
+            if self.verbosity > 0:
+                self.stdout.write(name)
+        if deleted and self.verbosity > 0:
+            self.stderr.write(f"Deleted these {deleted} files.", style_func=str)  # stdout has only names
 
     def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None]) -> None:
         """Copy the files that the target does not have yet. `names` maps each to a known problem, or to None."""
@@ -93,65 +113,51 @@ class Actions:
                 f"{len(failed)} of {len(names)} files were not copied. Fix the errors above, and try again."
             )
 
-    def _find_unused_on_disk(self, shared: FileSystemStorage, delete: bool, keep: Sequence[str]) -> None:
-        with confirmed_reads(conf.databases() if delete else []):
-            used = {posixpath.normpath(name) for name in _used_names() if name}
-        keep = [*keep, *thumbnails.patterns(), *(f"{glob.escape(prefix)}*" for prefix in media_prefixes())]
-        deleted = 0
-        for name, _ in walk(Path(shared.location)):
-            if name in used or any(fnmatchcase(name, pattern) for pattern in keep):
-                continue
-            # The time of the last change, because a copy keeps the time of its original.
-            if shared.get_created_time(name) < now() - _MIN_AGE:
-                if delete:
-                    shared.delete(name)
-                    deleted += 1
-                if self.verbosity > 0:
-                    self.stdout.write(name)
-        self._report_deleted(deleted)
 
-    def _find_unused(self, delete: bool, keep: Sequence[str]) -> None:
-        used = _used_names()
-        keep = [*keep, f"{DELETED}*", *thumbnails.patterns()]
-        deleted = 0
-        for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
-            name = file.name
-            if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
-                continue
-            if delete:
-                if name and isinstance(default_storage, DatabaseStorage):
-                    default_storage.delete(name)
-                else:
-                    file.delete()
-                deleted += 1
-            if self.verbosity > 0:
-                self.stdout.write(name or str(file))
-        self._report_deleted(deleted)
+def _unused_on_disk(shared: FileSystemStorage, used: set[str], keep: Sequence[str]) -> UnusedFiles:
+    keep = [*keep, *(f"{glob.escape(prefix)}*" for prefix in media_prefixes())]  # the directories of other storages
+    for name, _ in _walk(Path(shared.location)):
+        # The time of the last change, because a copy keeps the time of its original.
+        if not _is_needed(name, used, keep) and shared.get_created_time(name) < now() - _MIN_AGE:
+            yield name, partial(shared.delete, name)
 
-    def _report_deleted(self, deleted: int) -> None:
-        if deleted and self.verbosity > 0:
-            self.stderr.write(f"Deleted these {deleted} files.", style_func=str)  # stdout has only names
+
+def _unused_in_database(used: set[str], keep: Sequence[str]) -> UnusedFiles:
+    keep = [*keep, f"{DELETED}*"]
+    for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
+        if file.name and _is_needed(file.name, used, keep):
+            continue
+        if file.name and isinstance(default_storage, DatabaseStorage):
+            yield file.name, partial(default_storage.delete, file.name)  # a deployed site's storage marks the name
+        else:
+            yield str(file), file.delete
+
+
+def _is_needed(name: str, used: set[str], keep: Sequence[str]) -> bool:
+    return name in used or any(fnmatchcase(name, pattern) for pattern in keep)
 
 
 def _shared_storage() -> FileSystemStorage | None:
     """Return a storage for MEDIA_ROOT if the uploads are there, and not in the database."""
-    if isinstance(default_storage, FileSystemStorage) and (
-        uploads_directory() or is_shared(settings.MEDIA_ROOT or "/")
-    ):
-        return FileSystemStorage(settings.MEDIA_ROOT)
-    return None
+    if not isinstance(default_storage, FileSystemStorage):
+        return None
+    is_root_shared = uploads_directory() or is_shared(settings.MEDIA_ROOT or "/")
+    return FileSystemStorage(settings.MEDIA_ROOT) if is_root_shared else None
 
 
 def _used_names() -> set[str]:
+    """Return the names of all files that a row in any database refers to."""
     columns = [
         (model, field.name)
         for model in apps.get_models(include_auto_created=True)
         for field in model._meta.concrete_fields
         if isinstance(field, FileField)
     ]
+    # easy-thumbnails lists its files in an ordinary column.
+    columns += [(model, "name") for model in apps.get_models() if model._meta.label == "easy_thumbnails.Thumbnail"]
     return {
         name
-        for model, column in [*columns, *thumbnails.name_columns()]
+        for model, column in columns
         for alias in _databases_with(model)
         for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
     }
@@ -177,6 +183,40 @@ def _digest(storage: Storage, name: str) -> bytes:
 
 def _databases_with(model: type[Model]) -> set[str]:
     """Return the aliases of the databases that may have rows of this model: `using()` can save them in any."""
-    allowed = (each for each in connections.all() if router.allow_migrate_model(each.alias, model))
-    others = {each.alias for each in allowed if model._meta.db_table in each.introspection.table_names()}
+    allowed = (alias for alias in connections if router.allow_migrate_model(alias, model))
+    others = {alias for alias in allowed if model._meta.db_table in connections[alias].introspection.table_names()}
     return {router.db_for_read(model), *others}
+
+
+def _walk(directory: Path, prefix: str = "", parents: tuple[Path, ...] = ()) -> Iterator[tuple[str, str | None]]:
+    """Yield the name of each file, with the reason why it cannot be copied, or None. Follow links, as Django does."""
+    parents = (*parents, directory.resolve())
+    try:
+        paths = sorted(directory.iterdir())
+    except OSError as error:
+        yield prefix or str(directory), f"{error.strerror}."
+        return
+    for path in paths:
+        name = prefix + path.name
+        try:
+            mode = path.stat().st_mode
+        except OSError as error:
+            link = f"it is a link to {path.readlink()}: " if os.path.islink(path) else ""
+            yield name, f"{link}{error.strerror}."
+            continue
+        if not stat.S_ISDIR(mode):
+            yield name, _problem(name, mode)
+        elif any(parent.is_relative_to(path.resolve()) for parent in parents):
+            yield name, f"it is a link to {path.resolve()}, which contains the link. Remove it."
+        else:
+            yield from _walk(path, f"{name}/", parents)
+
+
+def _problem(name: str, mode: int) -> str | None:
+    if not stat.S_ISREG(mode):
+        return "it is a pipe, a socket or a device."
+    try:
+        name.encode()
+    except UnicodeEncodeError:
+        return "its name is not UTF-8. Rename it, for example with convmv."
+    return None

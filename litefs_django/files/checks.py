@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.files.storage import storages
 
-from litefs_django.files.storage import DatabaseStorage
+from litefs_django.files.storage import DatabaseStorage, MissingURLPattern
 
 
 @register(Tags.urls)
@@ -25,7 +25,8 @@ def check_url(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[Ch
         if isinstance(storage, DatabaseStorage):
             try:
                 storage.url("name")
-            except ImproperlyConfigured as error:
-                message, _, hint = str(error).partition(" Add ")
-                return [Warning(message, hint=f"Add {hint}", id="litefs_django.W012")]
+            except MissingURLPattern as error:
+                return [Warning(error.problem, hint=error.hint, id="litefs_django.W012")]
+            except ImproperlyConfigured as error:  # as for a URLconf without patterns
+                return [Warning(str(error), id="litefs_django.W012")]
     return []

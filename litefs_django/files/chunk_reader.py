@@ -1,22 +1,32 @@
-"""The base of the files that are read from rows."""
+"""Reads files whose chunks are rows, and keeps the next chunks of each open file in memory.
+
+All files share one limit, and the one that has waited longest loses its chunks first. So fast downloads read each chunk
+once, and slow ones need little memory. Nothing here takes a lock, because the garbage collector also closes files.
+"""
 
 from __future__ import annotations
 
 import errno
 import io
+import math
 import os
 
-from litefs_django.files import read_ahead
+Chunks = list[tuple[int, bytes]]  # the start and the content of each
 
+MEGABYTE = 1 << 20
 BLOCK_SIZE = 1 << 17  # bytes that each download keeps in memory
 NOT_ON_DISK = (
     "DatabaseStorage keeps files in the database, not on the disk. Read them with open(). If a program needs a real "
     "file, copy the content into a tempfile.NamedTemporaryFile."
 )
+_MAX_KEPT = 24  # megabytes
+_MAX_PER_QUERY = 4  # megabytes
+
+_kept: dict[object, Chunks] = {}  # by file, the most recent last
 
 
 class ChunkReader(io.RawIOBase):
-    """Reads a file whose chunks are rows. A subclass finds them, and keeps them in `read_ahead`."""
+    """A file that is open for reading. A subclass provides its chunks in `_fetch`."""
 
     def __init__(self, name: str, size: int) -> None:
         self._name = name
@@ -25,7 +35,7 @@ class ChunkReader(io.RawIOBase):
         self._key = object()  # a reference to `self` would prevent garbage collection of an unclosed file
 
     def close(self) -> None:
-        read_ahead.take(self._key)
+        _kept.pop(self._key, None)
         super().close()
 
     def readable(self) -> bool:
@@ -55,4 +65,35 @@ class ChunkReader(io.RawIOBase):
 
     def _current_chunk(self) -> tuple[int, bytes]:
         """Return the start and the content of the chunk at the current position."""
+        position = self._position
+        kept = _kept.pop(self._key, [])  # the last one that was read, and those after it
+        chunks = [(start, content) for start, content in kept if position < start + len(content)]
+        if not chunks or position < chunks[0][0]:
+            chunks = self._fetch(position, is_sequential=bool(kept) and _end_of(kept) == position)
+        _keep(self._key, chunks)
+        return chunks[0]
+
+    def _fetch(self, position: int, *, is_sequential: bool) -> Chunks:
+        """Return the chunk at `position`, and any further ones. A sequential read continues after the kept chunks."""
         raise NotImplementedError
+
+
+def megabytes_per_query() -> int:
+    """Return a file's share of the limit, so that many downloads do not displace each other's chunks."""
+    return max(1, min(_MAX_PER_QUERY, _MAX_KEPT // (len(_kept) + 1)))
+
+
+def _keep(key: object, chunks: Chunks) -> None:
+    """Keep a file's chunks, and drop those of other files that no longer fit."""
+    _kept[key] = chunks
+    megabytes = 0
+    for other, kept in reversed(_kept.copy().items()):
+        start, _ = kept[0]
+        megabytes += math.ceil((_end_of(kept) - start) / MEGABYTE)  # rounding up also limits the number of small files
+        if megabytes > _MAX_KEPT:
+            _kept.pop(other, None)
+
+
+def _end_of(chunks: Chunks) -> int:
+    start, content = chunks[-1]
+    return start + len(content)

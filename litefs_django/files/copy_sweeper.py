@@ -26,11 +26,14 @@ def start(**kwargs: object) -> None:
 
 @cache
 def _start_in(process: int) -> None:
+    """Start the thread once for each process id: a forked worker does not inherit it."""
     if conf.is_enabled() and not conf.is_test_run():
         Loop("upload-copies", _Sweeper().sweep, _INTERVAL).start()
 
 
 class _Sweeper:
+    """Logs only the first of several failures in a row."""
+
     def __init__(self) -> None:
         self._has_failed = False
 

@@ -83,7 +83,7 @@ class DeployedStorage(SignedStorage, DatabaseStorage):
             raise ValueError(f"The name {name!r} contains a null byte.")
         if any(len(part.encode()) > _NAME_MAX for part in path.parts):
             raise _as_os_error(errno.ENAMETOOLONG, name)
-        if MediaFile.objects.filter(name__in=[str(each) for each in path.parents]).exists():
+        if MediaFile.objects.filter(name__in=[str(parent) for parent in path.parents]).exists():
             raise _as_os_error(errno.ENOTDIR, name)
         return super()._save(name, content)
 
@@ -96,6 +96,7 @@ class DeployedStorage(SignedStorage, DatabaseStorage):
         return super()._find(self._stored_name(name))
 
     def _stored_name(self, given: str | os.PathLike[str]) -> str:
+        """Accept the path of a read-only copy, too."""
         name = as_text(given)
         if not apps.ready:
             raise ImproperlyConfigured(

@@ -8,7 +8,6 @@ from importlib import import_module
 from typing import cast
 
 from django.apps import apps
-from django.conf import settings
 from django.contrib.auth.decorators import login_not_required, login_required
 from django.core.exceptions import PermissionDenied, SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage, default_storage
@@ -17,11 +16,12 @@ from django.http.response import HttpResponseBase
 
 from litefs_django.checks.caches_sessions_uploads import media_prefixes, uploads_directory
 from litefs_django.files.names import looks_like_page
-from litefs_django.files.signed_storage import SignedStorage, is_listed, is_signed, requires_login
+from litefs_django.files.signed_storage import SignedStorage, is_listed, is_signed, public_uploads, requires_login
 from litefs_django.files.views import serve, serve_from_disk
 
 
 def has_signatures() -> bool:
+    """Return True if the default storage signs its URLs."""
     return isinstance(default_storage, SignedStorage) and getattr(default_storage, "is_signed", True)
 
 
@@ -30,7 +30,10 @@ def _signed_storage() -> SignedStorage:
 
 
 def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
-    """For a page that it lacks, django CMS calls the next view of that path without arguments."""
+    """Serve a public file, or any file to a superuser.
+
+    `name` has a default because, for a page that it lacks, django CMS calls the next view without arguments.
+    """
     if (_is_public(name) or _is_opened_by_superuser(request)) and not _is_of_private_storage(name):
         return _serve(request, name)
     if has_signatures() and looks_like_page(name) and not _is_stored(name):
@@ -39,14 +42,17 @@ def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
 
 
 def _is_opened_by_superuser(request: HttpRequest) -> bool:
-    """A picture in a page must fail for the owner, too. Otherwise, only visitors would see that it is broken."""
+    """Return True if a superuser opens the file itself.
+
+    A picture in a page must fail for the owner, too. Otherwise, only visitors would see that it is broken.
+    """
     is_embedded = request.headers.get("Sec-Fetch-Dest", "document") not in ("document", "empty")
     return not is_embedded and getattr(getattr(request, "user", None), "is_superuser", False)
 
 
 @login_not_required
 def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
-    """A signature also replaces the login that LoginRequiredMiddleware would require."""
+    """Serve a file to anyone with its signature, which also replaces the login of LoginRequiredMiddleware."""
     if _has_signature(request, name):
         return _serve(request, name)
     return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
@@ -82,14 +88,17 @@ def _is_of_private_storage(name: str) -> bool:
     """
     if uploads_directory() is None:
         return False
-    named = settings.LITEFS_DEPLOY.get("PUBLIC_UPLOADS", False)  # type: ignore[misc]
-    matching = [] if isinstance(named, bool) else [each for each in named if name.startswith(each)]
-    private = (prefix for prefix, is_served in media_prefixes().items() if name.startswith(prefix) and not is_served)
-    return any(not any(each.startswith(prefix) for each in matching) for prefix in private)
+    named = public_uploads()
+    matching = [] if isinstance(named, bool) else [entry for entry in named if name.startswith(entry)]
+    for prefix, is_served in media_prefixes().items():
+        is_published = is_served or any(entry.startswith(prefix) for entry in matching)
+        if name.startswith(prefix) and not is_published:
+            return True
+    return False
 
 
 def _is_public(name: str) -> bool:
-    has_list = not isinstance(settings.LITEFS_DEPLOY.get("PUBLIC_UPLOADS", False), bool)  # type: ignore[misc]
+    has_list = not isinstance(public_uploads(), bool)
     return is_listed(name) or (has_list and not has_signatures() and _is_rendition(name))
 
 

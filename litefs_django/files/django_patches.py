@@ -26,7 +26,10 @@ def apply() -> None:
 
 
 def _sign_only_saved_files() -> None:
-    """After an invalid form, the instance has a file whose name the visitor has chosen. It may be another's upload."""
+    """Give a field's unsaved file a URL without a signature.
+
+    After an invalid form, the instance has a file whose name the visitor has chosen. It may be another's upload.
+    """
     original = vars(FieldFile)["url"].fget
 
     @wraps(original)
@@ -41,7 +44,7 @@ def _sign_only_saved_files() -> None:
 
 
 def _serve_with_any_urlconf() -> None:
-    """Any middleware can set `request.urlconf`, which then replaces deployed_urls.py."""
+    """Find uploads also if a middleware sets `request.urlconf`, which replaces deployed_urls.py."""
     original = BaseHandler.resolve_request
 
     @wraps(original)
@@ -59,7 +62,10 @@ def _serve_with_any_urlconf() -> None:
 
 
 def _create_tables_first() -> None:
-    """Any migration may store a file. With `run_before`, Django would reject the history of an existing database."""
+    """Migrate this app before all others, because any migration may store a file.
+
+    With `run_before`, Django would reject the history of an existing database.
+    """
     original = MigrationExecutor.migration_plan
 
     @wraps(original)

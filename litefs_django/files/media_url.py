@@ -39,7 +39,7 @@ def _script_prefix() -> str:
 
 
 def _origin() -> str:
-    """Keep an absolute URL absolute. Only this deployment has the files, so another host cannot serve them."""
+    """Return the scheme and the host for an absolute MEDIA_URL, or "". Only the site's own domains have the files."""
     url = urlsplit(settings.MEDIA_URL)
     domains = getattr(settings, "LITEFS_DEPLOY", {}).get("DOMAINS")
     if not url.hostname or not domains:  # the local nodes have no domain

@@ -35,8 +35,8 @@ logger = logging.getLogger("litefs_django.files")
 MAX_SIZE = 1 << 30  # bytes of all copies that are not in use
 _MIN_SIZE = 1 << 20  # bytes that each copy counts for, which limits their number
 _SPARE_SPACE = 200 << 20  # bytes that stay free for the databases
-_IN_USE = 60.0
-_MAX_AGE = 3600.0
+_IN_USE = 60.0  # seconds after its last use in which a copy stays
+_MAX_AGE = 3600.0  # seconds after its last use at which any copy is removed
 
 
 def copy_of(file: MediaFile) -> Path:
@@ -96,11 +96,11 @@ def sweep() -> None:
     _keep_changed_copies(root)
     with _locked(root):
         _remove_unused(root, room=0)
-        directories = [each for each in root.iterdir() if not each.name.startswith(".")]
+        directories = [path for path in root.iterdir() if not path.name.startswith(".")]
     if not directories:
         return
     newest = MediaFile.objects.aggregate(id=Max("pk", default=0))["id"]
-    files = MediaFile.objects.in_bulk([_file_id(each) for each in directories])
+    files = MediaFile.objects.in_bulk([_file_id(directory) for directory in directories])
     current = {_path_of(file).parent for file in files.values() if file.name}
     with _locked(root):
         for directory in filter(exists, set(directories) - current):
@@ -160,7 +160,7 @@ def _keep_changed_copies(root: Path) -> None:
     """Move each copy that root has changed to a directory that is never removed, and log an error."""
     if os.geteuid() != 0:
         return
-    files = MediaFile.objects.in_bulk([_file_id(each) for each in root.iterdir()])
+    files = MediaFile.objects.in_bulk([_file_id(directory) for directory in root.iterdir()])
     for file in files.values():
         with _locked(root):
             if not file.name or not _has_root_changed(file):

@@ -1,4 +1,4 @@
-"""A database of their own for the files."""
+"""A router that gives the stored files a database of their own."""
 
 from __future__ import annotations
 
@@ -20,5 +20,6 @@ class FilesRouter:
     db_for_write = db_for_read
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool | None:
-        is_ours = app_label == FilesConfig.label
-        return is_ours == (db == _ALIAS) if is_ours or db == _ALIAS else None
+        if app_label == FilesConfig.label:
+            return db == _ALIAS
+        return False if db == _ALIAS else None

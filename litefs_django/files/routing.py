@@ -40,7 +40,7 @@ class UploadPattern(URLPattern):
         return None if _has_page(self._urlconf, path) else found
 
     def _is_guarded(self, name: str) -> bool:
-        """Another host or prefix must not lead around a view that checks permissions."""
+        """Return True if any URLconf or prefix has a view of the site for this upload. It may check permissions."""
         urlconfs = {self._urlconf, settings.SITE_URLCONF}  # type: ignore[misc]
         return any(_has_media_view(urlconf, prefix, name) for urlconf in urlconfs for prefix in media_url.prefixes())
 
@@ -53,6 +53,7 @@ def _has_media_view(urlconf: str, prefix: str, name: str) -> bool:
 
 
 def _has_page(urlconf: str, path: str) -> bool:
+    """Return True if the site has a page at this path. A view that accepts any file's name does not count."""
     view = _own_view(urlconf, path)
     if looks_like_page(path):
         return view is not None or _own_view(urlconf, f"{path}/") is not None  # for APPEND_SLASH

@@ -21,13 +21,14 @@ from litefs_django.db import current_request
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, Tree
-from litefs_django.files import read_ahead
-from litefs_django.files.chunk_reader import BLOCK_SIZE, ChunkReader
+from litefs_django.files.chunk_reader import BLOCK_SIZE, MEGABYTE, ChunkReader, Chunks, megabytes_per_query
 
 T = TypeVar("T")
 
 
 class SharedFile(NamedTuple):
+    """A file in the database of the shared directories."""
+
     store: Store
     path: str
     entry: Entry
@@ -37,7 +38,7 @@ class SharedFile(NamedTuple):
 
 
 def find(path: str) -> SharedFile | None:
-    """`path` is absolute and normalized."""
+    """Return the file at an absolute and normalized path, or None if the caller has to use the mount."""
     if not apps.ready or not conf.is_enabled():
         return None
     settings = conf.get_settings()
@@ -62,16 +63,10 @@ class _Reader(ChunkReader):
         super().__init__(file.path, file.entry.size)
         self._file = file
 
-    def _current_chunk(self) -> tuple[int, bytes]:
-        position = self._position
-        chunks = [each for each in read_ahead.take(self._key) if position < each[0] + len(each[1])]
-        if not chunks or position < chunks[0][0]:
-            chunks = self._read(position // CHUNK_SIZE, read_ahead.megabytes_per_query() if position else 1)
-        read_ahead.keep(self._key, chunks)
-        return chunks[0]
-
-    def _read(self, first: int, megabytes: int) -> read_ahead.Chunks:
-        count = megabytes * read_ahead.MEGABYTE // CHUNK_SIZE
+    def _fetch(self, position: int, *, is_sequential: bool) -> Chunks:
+        megabytes = megabytes_per_query() if position else 1
+        first = position // CHUNK_SIZE
+        count = megabytes * MEGABYTE // CHUNK_SIZE
         last = min(first + count - 1, (self._size - 1) // CHUNK_SIZE)
         contents = _query(self._file.store, lambda tree: tree.chunks(self._file.entry, first, last))
         return [(number * CHUNK_SIZE, content) for number, content in enumerate(contents, first)]

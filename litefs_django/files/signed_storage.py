@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import posixpath
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -146,11 +147,18 @@ def needs_signature(name: str) -> bool:
     return not is_listed(name) or requires_login()
 
 
+def public_uploads() -> bool | Sequence[str]:
+    """Return PUBLIC_UPLOADS: True for all files, False for none, or a list of names and directories."""
+    named: bool | Sequence[str] = getattr(settings, "LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS", False)
+    return named
+
+
 def are_all_public() -> bool:
-    return getattr(settings, "LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS") is True and not requires_login()
+    return public_uploads() is True and not requires_login()
 
 
 def is_signed(name: str, signature: str) -> bool:
+    """Return True if the signature from a URL is valid for this name."""
     with suppress(BadSignature):
         # A template may append a second query, like "?v=2".
         return Signer(salt=_SALT).unsign(f"{name}:{signature.partition('?')[0]}") == name
@@ -159,10 +167,10 @@ def is_signed(name: str, signature: str) -> bool:
 
 def is_listed(name: str) -> bool:
     """Return True if PUBLIC_UPLOADS lets everyone read this file."""
-    named = getattr(settings, "LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS", False)
+    named = public_uploads()
     if isinstance(named, bool):
         return named
-    return name in named or name.startswith(tuple(each for each in named if each.endswith("/")))
+    return name in named or name.startswith(tuple(entry for entry in named if entry.endswith("/")))
 
 
 def requires_login() -> bool:
@@ -172,5 +180,5 @@ def requires_login() -> bool:
 
 @lru_cache(maxsize=1)
 def _has_login_middleware(names: tuple[str, ...]) -> bool:
-    classes = (each for name in names for each in getattr(import_string(name), "__mro__", ()))
-    return any(each.__name__ == "LoginRequiredMiddleware" for each in classes)
+    classes = (base for name in names for base in getattr(import_string(name), "__mro__", ()))
+    return any(base.__name__ == "LoginRequiredMiddleware" for base in classes)

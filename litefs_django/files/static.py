@@ -33,7 +33,7 @@ def serve(
 
 
 def _has_own_storage() -> bool:
-    return any(each.__module__.startswith("litefs_django.files.") for each in default_storage.__class__.__mro__)
+    return any(base.__module__.startswith("litefs_django.files.") for base in default_storage.__class__.__mro__)
 
 
 def _upload_name(path: str) -> str | None:
@@ -52,7 +52,7 @@ def _upload_name(path: str) -> str | None:
 def _kept_directories() -> list[Path]:
     """Return the locations of other storages, and DIRECTORIES. A node's processes start beside manage.py."""
     named = getattr(settings, "LITEFS_DEPLOY", {}).get("DIRECTORIES", ())
-    return [_real(each) for each in (*named, *(storage.location for storage in local_storages().values()))]
+    return [_real(path) for path in (*named, *(storage.location for storage in local_storages().values()))]
 
 
 def _real(path: str | Path) -> Path:

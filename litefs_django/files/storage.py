@@ -22,12 +22,18 @@ from django.utils.encoding import force_bytes
 
 from litefs_django.db import direct_read
 from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import read_ahead
-from litefs_django.files.chunk_reader import BLOCK_SIZE, NOT_ON_DISK, ChunkReader
+from litefs_django.files.chunk_reader import BLOCK_SIZE, NOT_ON_DISK, ChunkReader, Chunks, megabytes_per_query
 from litefs_django.files.models import Chunk, MediaFile
 
 CHUNK_SIZE = 1 << 20  # bytes
 _PLACEHOLDER = "litefs-name"
+
+
+class MissingURLPattern(ImproperlyConfigured):
+    """The site has no URL pattern for the files. The system check W012 shows the same two sentences."""
+
+    problem = "No URL serves the files of DatabaseStorage."
+    hint = 'Add this to urlpatterns: path("media/<path:name>", litefs_django.files.views.serve, name="media-file")'
 
 
 @deconstructible
@@ -112,10 +118,7 @@ class DatabaseStorage(Storage):
         try:
             return reverse("media-file", args=[_PLACEHOLDER]).replace(_PLACEHOLDER, quote(name or ""))
         except NoReverseMatch:
-            raise ImproperlyConfigured(
-                "No URL serves the files of DatabaseStorage. Add this to urlpatterns: "
-                'path("media/<path:name>", litefs_django.files.views.serve, name="media-file")'
-            ) from None
+            raise MissingURLPattern(f"{MissingURLPattern.problem} {MissingURLPattern.hint}") from None
 
     def _find(self, name: str) -> MediaFile:
         try:
@@ -145,7 +148,7 @@ def open_file(file: MediaFile) -> io.BufferedReader:
 
 
 class StoredFile(File):  # type: ignore[type-arg]
-    """An open file. After `close`, Django's own class would look for its name on the local disk."""
+    """An open file that can be opened again. After `close`, Django's class would look for it on the local disk."""
 
     def __init__(self, stored: MediaFile, mode: str) -> None:
         super().__init__(None, stored.name)
@@ -171,22 +174,18 @@ class _RawReader(ChunkReader):
         super().__init__(str(file), file.size)
         self._file = file
 
-    def _current_chunk(self) -> tuple[int, bytes]:
-        position = self._position
+    def _fetch(self, position: int, *, is_sequential: bool) -> Chunks:
         rows = self._file.chunks
-        kept = read_ahead.take(self._key)  # the last one that was read, and those after it
-        chunks = [(start, content) for start, content in kept if position < start + len(content)]
-        if kept and kept[-1][0] + len(kept[-1][1]) == position:
-            chunks = self._read(rows.filter(start__gte=position).order_by("start")[: read_ahead.megabytes_per_query()])
-        elif not chunks or position < chunks[0][0]:
+        if is_sequential:
+            chunks = self._read(rows.filter(start__gte=position).order_by("start")[: megabytes_per_query()])
+        else:
             chunks = self._read(rows.filter(start__lte=position).order_by("-start")[:1])
         # Chunks are deleted one by one, so the queries can return those of other positions.
         if not any(start <= position < start + len(content) for start, content in chunks[:1]):
             raise FileNotFoundError(f"{self._file} was deleted while it was read.")
-        read_ahead.keep(self._key, chunks)
-        return chunks[0]
+        return chunks
 
-    def _read(self, rows: QuerySet[Chunk]) -> read_ahead.Chunks:
+    def _read(self, rows: QuerySet[Chunk]) -> Chunks:
         is_large = self._file.size > direct_read.MIN_SIZE
         if is_large:
             found = direct_read.read(

@@ -5,9 +5,7 @@ from __future__ import annotations
 from glob import escape
 from importlib.util import find_spec
 
-from django.apps import apps
 from django.conf import settings
-from django.db.models import Model
 
 
 def patterns() -> list[str]:
@@ -18,8 +16,3 @@ def patterns() -> list[str]:
     }
     # A site can use imagekit without its app, and import it only inside a view.
     return [f"{escape(str(prefix))}*" for name, prefix in prefixes.items() if find_spec(name)]
-
-
-def name_columns() -> list[tuple[type[Model], str]]:
-    """Return the models that list files in a field other than a FileField, with the name of that field."""
-    return [(model, "name") for model in apps.get_models() if model._meta.label == "easy_thumbnails.Thumbnail"]

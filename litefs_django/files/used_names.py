@@ -16,7 +16,10 @@ def expect_replacement(name: str) -> None:
 
 
 def is_replacement(name: str, removed_at: int = 0) -> bool:
-    """`removed_at` is the time.time_ns() at which this thread has removed the file without the storage."""
+    """Return True if the site's code has just cleared this name, to save a new version of the file.
+
+    `removed_at` is the time.time_ns() at which this thread has removed the file without the storage.
+    """
     return _cleared.get() == name or removed_at > _reset_at.get()
 
 

@@ -79,7 +79,7 @@ def _version(status: os.stat_result) -> str:
 
 
 def _open_unchanged(path: Path, status: os.stat_result) -> BufferedReader:
-    """The response's headers describe the file with this status, so other content would look complete, too."""
+    """Open the file, unless it has changed: the response's headers already describe the one with this status."""
     file = path.open("rb", BLOCK_SIZE)
     if _version(os.fstat(file.fileno())) != _version(status):
         file.close()
@@ -90,6 +90,7 @@ def _open_unchanged(path: Path, status: os.stat_result) -> BufferedReader:
 def _respond(
     request: HttpRequest, name: str, size: int, version: str, opener: Callable[[], BufferedReader]
 ) -> HttpResponseBase:
+    """Return the whole file, or the range that the request asks for. `version` changes with the content."""
     content_type = media_type(name)
     is_download = content_type is None
     policy = _POLICY
