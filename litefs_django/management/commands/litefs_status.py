@@ -183,7 +183,7 @@ def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:
         return
     lag = "not connected" if node.lag is None else f"{node.lag:.3f} s"
     candidate = {True: "yes", False: "no", None: ""}[node.is_candidate]
-    cells = (name, node.role, candidate, "" if node.is_primary else lag)
+    cells: tuple[str, ...] = (name, node.role, candidate, "" if node.is_primary else lag)
     databases = [(database, str(position)) for database, position in sorted(node.positions.items())]
     for database in databases or [("", "")]:
         yield cells + database
