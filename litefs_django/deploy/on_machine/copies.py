@@ -92,7 +92,8 @@ def copy_all() -> dict[str, str]:
         # LiteFS may have further databases, which are not in the settings.
         for path in (settings.data_path / "dbs").iterdir():
             if path.name not in (*names().values(), database.NAME) and mount.has_file(path.name):
-                call_command("litefs_export", path.name, directory / path.name, interactive=False, verbosity=0)
+                source = settings.mount_path / path.name  # the name alone could be an alias of another database
+                call_command("litefs_export", source, directory / path.name, interactive=False, verbosity=0)
         if has_directories:
             _unpack_directories(directory)
         if apps.is_installed("litefs_django.files") and not is_on_disk("default"):

@@ -21,7 +21,7 @@ from litefs_django.management.commands.litefs_export import copy_live
 from litefs_django.management.progress import InterruptibleProgress
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, fail, succeed
-from tests.support.connections import DjangoConnections
+from tests.support.connections import DjangoConnections, run_python
 from tests.support.load import Load
 from tests.support.machine import fill_disk, small_disk
 from tests.support.node import DATABASE, Node
@@ -282,3 +282,19 @@ def test_no_litefs(filled: Cluster, out: Path) -> None:
     node.unmount()
     refused(node, out / "copy", f"LiteFS is not mounted at {node.mount} on node 'node2'")
     assert files(node.mount) == []
+
+
+DOWNLOAD = """
+import pathlib
+from litefs_django.deploy.on_machine import copies
+copies.layout.DOWNLOAD = pathlib.Path({directory!r})
+copies.copy_all()
+"""
+
+
+def test_a_download_has_an_added_database_that_is_named_like_an_alias(node: Node, out: Path) -> None:
+    make_file(node.database(), "configured")
+    make_file(node.database("default"), "added")
+    run_python(node, DOWNLOAD.format(directory=str(out)))
+    assert names_in(out / DATABASE) == ["configured"]
+    assert names_in(out / "default") == ["added"]

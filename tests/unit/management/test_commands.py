@@ -197,13 +197,18 @@ def test_no_backup(tmp_path: Path) -> None:
         call(tmp_path, "litefs_backups", NAME)
 
 
-def test_a_deploy_names_its_own_command(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node's settings and its present migrations are fakes."""
-    settings = SimpleNamespace(backup=f"file://{tmp_path}/store", mount_path=Path("/litefs"))
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A machine of litefs_deploy. Its settings and its present migrations are fakes."""
+    settings = SimpleNamespace(backup=f"file://{tmp_path}/store", mount_path=Path("/litefs"), data_path=tmp_path)
     monkeypatch.setattr("litefs_django.conf.read", lambda: settings)
     monkeypatch.setattr(layout, "RESTORED", tmp_path / "copies")
     monkeypatch.setattr(copies, "names", lambda: {"default": NAME})
     monkeypatch.setattr(copies, "find_later_migrations", lambda alias, copy: [])
+
+
+@pytest.mark.usefixtures("machine")
+def test_a_deploy_names_its_own_command(node: Node, tmp_path: Path) -> None:
     with pytest.raises(DeployError, match=r"^litefs_deploy restore 'noon' is not a time .* Nothing was changed\.$"):
         copies.restore_copies("noon")
     with pytest.raises(DeployError) as error:
@@ -215,3 +220,18 @@ def test_a_deploy_names_its_own_command(node: Node, tmp_path: Path, monkeypatch:
     assert found["lines"] == [printed.splitlines()[0].removeprefix(f"{tmp_path / 'new'}: ")]
     assert (tmp_path / "copies" / NAME).read_bytes() == node.state
     assert format_size(len(node.state)) in printed
+
+
+@pytest.mark.usefixtures("machine")
+def test_a_deploy_restores_an_added_database_that_is_named_like_an_alias(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ids are left out, because the simulated database has only pages, and no tables."""
+    monkeypatch.setattr(copies, "_carry_over_if_deleted", lambda url, copy: "")
+    added = Node(tmp_path / "added", BackupStore(f"file://{tmp_path}/store/default"))
+    moment = format_moment(max(added.write(2)))
+    node.stop()
+    added.stop()
+    monkeypatch.setattr("litefs_django._litefs.backup.discovery.find_added", lambda url, configured: ["default"])
+    copies.restore_copies(moment)
+    assert (tmp_path / "copies/default").read_bytes() == added.state != node.state
