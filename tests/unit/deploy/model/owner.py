@@ -16,6 +16,7 @@ from typing import IO, Any
 
 import pytest
 
+from litefs_django._litefs.system import waiting
 from litefs_django.deploy.commands import dispatch
 from litefs_django.deploy.commands.arguments import choose_action
 from litefs_django.deploy.commands.deployment import Deployment
@@ -76,6 +77,7 @@ class Owner:
                 for attribute, value in {"time": clock, "run_in_thread": _AtOnce}.items():
                     if hasattr(module, attribute):
                         monkeypatch.setattr(module, attribute, value)
+        monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
         monkeypatch.setattr(cluster, "wait", lambda futures: None)
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
