@@ -7,10 +7,9 @@ import secrets
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.rollout.holding import await_servers
-from litefs_django.deploy.rollout.installing import names
 
 
 def change(cluster: Cluster, console: Console) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -11,17 +11,27 @@ from zoneinfo import ZoneInfo
 from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
+from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import read_settings
-from litefs_django.deploy.machines.machine import RELEASES, Machine
+from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import migrating, rollback, switching, upgrading
 from litefs_django.deploy.rollout.history import History
-from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, names
+from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, read_stored
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 
 _NO_WAIT = "Writes: continue during the switch."
+
+
+def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None:
+    if unfinished := cluster.unfinished:
+        console.note(f"Warning: {unfinished.message} {unfinished.hint}")
+    if any(machine.is_locked_by_other for machine in cluster.machines):
+        console.note("Warning: another deploy is running, so the plan may change.")
+    console.note("\n  ".join(["Plan:", *lines]))
+    console.note("Nothing was changed.")
 
 
 def plan_deploy(
@@ -117,7 +127,7 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
     yield _describe_hold(cluster)
     yield from describe_release(restore.current)
     yield "Migrations: the release applies those that the restored data lacks."
-    nodes = find_stored(cluster, restore.current).read_release(restore.current).nodes
+    nodes = read_stored(cluster, restore.current).nodes
     if earlier := restore.find_earlier(nodes):
         yield "But if that data fits only the release before, nothing migrates:"
         yield from (f"  {line}" for line in describe_release(earlier, nodes))

@@ -1,25 +1,32 @@
-"""Writes the environment file again, from the variables that the machines have."""
+"""`secret-key` and `get-secrets`, which read the secrets that the machines have. They take no lock."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
-from litefs_django.deploy.commands import status
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import read_variables
+from litefs_django.deploy.machines.deployed_secrets import read_keys, read_variables
+from litefs_django.deploy.machines.preflight import connect_to_deployed
 from litefs_django.deploy.packing.environment_file import create_environment_file
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
 from litefs_django.deploy.rollout.dns_setup import read_configs
 
 
+def read_secret_key(cluster: Cluster) -> str:
+    """Return the SECRET_KEY that the site uses."""
+    machine = connect_to_deployed(cluster)[0]
+    return read_keys(machine, machine.facts.current)[0]
+
+
 def get_secrets(cluster: Cluster, console: Console, project: Path) -> None:
+    """Write the environment file again, with the variables of the deployed release and of the DNS provider."""
     path = cluster.deploy.environment_path(project)
     if os.path.lexists(path):
         raise DeployError(f"{path} exists, and this command overwrites no file. Move it away first.")
-    machines = status.deployed(cluster)
+    machines = connect_to_deployed(cluster)
     release = machines[0].facts.current
     variables = read_variables(machines[0], release)
     if configs := read_configs(cluster):

@@ -37,6 +37,12 @@ def interrupting_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
+def describe_interruption(console: Console) -> str:
+    if console.may_repeat:
+        return "Interrupted. Run the command again to continue."
+    return "Interrupted during the last checks. Do not repeat the command, unless `litefs_deploy status` says so."
+
+
 def is_lost_connection(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, Unreachable) or is_lost_connection(error.__cause__))
 

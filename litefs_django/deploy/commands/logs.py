@@ -13,10 +13,11 @@ from typing import NamedTuple
 from django.core.management.base import CommandError
 
 from litefs_django.db.moments import format_exactly, format_moment, parse_moment
-from litefs_django.deploy.commands.status import chosen, deployed
+from litefs_django.deploy.commands.status import chosen
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.preflight import connect_to_deployed
 
 _DEFAULT_LINES = 100
 _MAX_LINES = 10**9  # journalctl reads an int of C
@@ -81,7 +82,7 @@ class _Entry(NamedTuple):
 
 def show_logs(cluster: Cluster, console: Console, node: str | None, selection: Selection, *, follows: bool) -> None:
     """Print the lines of all machines in the order of their times. If it `follows`, continue until Ctrl-C."""
-    machines = deployed(cluster)
+    machines = connect_to_deployed(cluster)
     if node is not None:
         machines = [chosen(cluster, machines, node)]
     if not node:

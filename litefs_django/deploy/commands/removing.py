@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent
-from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.machine import names as names_of
+from litefs_django.deploy.packing.machine_list import without_machines
 from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.project.settings_file import SettingsFile
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
@@ -21,6 +23,55 @@ from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.old_secrets import describe_survivors
 from litefs_django.deploy.rollout.starting import check_lost, start_nodes
 from litefs_django.deploy.rollout.switching import Switch
+
+
+def remove(site: Deployment, names: Sequence[str]) -> None:
+    """Take these machines out of the cluster, of the settings, and of the deployed release."""
+    if set(site.cluster.deploy.data_nodes) <= set(names):
+        raise DeployError(
+            f"{names[-1]} is the last machine with data. To shut the site down, get its data with "
+            "`litefs_deploy download`, and turn the machine off."
+        )
+    file, remaining = _settings_without(site, names)
+    with site.locks() as stack:
+        with site.console.step("Checking the machines"):
+            preflight.check_upgraded(preflight.connect_to_deployed(site.cluster, stack))
+        _check_owners(site.cluster, remaining)
+        _Removal(site, file, remaining).remove(names)
+
+
+def abandon_lost(site: Deployment) -> None:
+    """Give up the machines that do not answer, if they are a majority, and continue with the deployed release."""
+    with site.locks() as stack:
+        with site.console.step("Checking the machines"):
+            preflight.check_upgraded(preflight.connect_to_deployed(site.cluster, stack))
+        file, remaining = _settings_without(site, find_lost(site.cluster))
+        _check_owners(site.cluster, remaining)
+        _Removal(site, file, remaining).abandon_lost()
+
+
+def _settings_without(site: Deployment, names: Sequence[str]) -> tuple[SettingsFile, DeploySettings]:
+    """Return the text and the values of the settings without these machines. The file is not written yet."""
+    file = replace(site.file, text=without_machines(site.file.text, names))
+    remaining = file.load(site.checkout)[0]
+    if set(remaining.machines) != set(site.cluster.deploy.machines) - set(names):
+        raise DeployError(
+            f'{file.path.name} computes its machines, so this command cannot remove one. Write "MACHINES" in '
+            "LITEFS_DEPLOY as a plain dictionary."
+        )
+    return file, remaining
+
+
+def _check_owners(cluster: Cluster, remaining: DeploySettings) -> None:
+    """Raise DeployError unless the remaining machines are this site's. A leaving one that is not counts as absent."""
+    for machine in list(cluster.machines):
+        try:
+            preflight.check_owner(cluster, machine)
+        except DeployError as error:
+            if machine.name in remaining.machines:
+                raise
+            cluster.give_up(machine, Unreachable(str(error)))
+    cluster.read_status()
 
 
 def find_lost(cluster: Cluster) -> list[str]:
@@ -56,26 +107,16 @@ def check_voters(cluster: Cluster, names: Sequence[str]) -> None:
         )
 
 
-class Removal:
-    """`remaining` are the settings without the machines, and `save` writes them to the owner's file `file`."""
+class _Removal:
+    """The steps on the locked machines. `file` and `remaining` are the settings without those that leave."""
 
-    def __init__(
-        self, cluster: Cluster, console: Console, directory: Path, project: Path, remaining: DeploySettings
-    ) -> None:
-        self._cluster = cluster
-        self._console = console
-        self._directory = directory
-        self._dns = DnsSetup(cluster, console, project)
+    def __init__(self, site: Deployment, file: SettingsFile, remaining: DeploySettings) -> None:
+        self._site = site
+        self._cluster = cluster = site.cluster
+        self._console = site.console
+        self._dns = DnsSetup(cluster, site.console, site.project)
+        self._file = file
         self._remaining = remaining
-        self._environment_file = remaining.environment_path(project)
-        for machine in list(cluster.machines):
-            try:
-                preflight.check_owner(cluster, machine)
-            except DeployError as error:
-                if machine.name in remaining.machines:
-                    raise
-                cluster.give_up(machine, Unreachable(str(error)))
-        cluster.read_status()
         self._history = history = History(cluster)
         if cluster.newest is None:
             raise DeployError("The first deploy is not complete. Change MACHINES, and deploy.")
@@ -87,7 +128,7 @@ class Removal:
         self._continues = last.removes_machines and not last.is_done
         self._previous = last.previous if self._continues else history.plan(history.deployed).previous
 
-    def remove(self, names: Sequence[str], file: str, save: Callable[[], None]) -> None:
+    def remove(self, names: Sequence[str]) -> None:
         cluster = self._cluster
         last = self._history.last
         known = [*cluster.deploy.machines, *self._nodes]
@@ -103,42 +144,43 @@ class Removal:
         check_voters(cluster, names)
         dns = "" if cluster.deploy.dns else " Then take them out of DNS or the balancer, and turn them off."
         self._console.confirm(
-            f"This removes {', '.join(names)} from the cluster and from {file}. The site keeps its code, and the "
-            f"machines keep their data and the secrets.{dns}\nContinue"
+            f"This removes {', '.join(names)} from the cluster and from {self._file.path.name}. The site keeps its "
+            f"code, and the machines keep their data and the secrets.{dns}\nContinue"
         )
-        self._begin("--remove", names)
+        self._begin("remove", names)
         for name in names:
             with self._console.step(f"Removing {name} from the cluster"):
                 self._end_membership(name, names)
-        save()
-        self._switch(self._install(), "--remove", names)
+        self._site.replace_settings(self._file)
+        self._switch(self._install(), "remove", names)
 
-    def recover(self, file: str, save: Callable[[], None]) -> None:
+    def abandon_lost(self) -> None:
         cluster = self._cluster
         console = self._console
         survivors = [machine for machine in cluster.data_nodes if machine.facts.generation]
         if cluster.primary is None:
             check_lost(cluster, survivors[0], self._remaining.machines)
-            if warning := describe_survivors(cluster, self._history.deployed, self._environment_file):
+            environment_file = self._remaining.environment_path(self._site.project)
+            if warning := describe_survivors(cluster, self._history.deployed, environment_file):
                 console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
-            removal = f" This removes {', '.join(lost)} from {file}." if lost else ""
+            removal = f" This removes {', '.join(lost)} from {self._file.path.name}." if lost else ""
             console.confirm(
-                f"The site continues with the data of {installing.names(survivors)}. Writes that only other machines "
+                f"The site continues with the data of {names_of(survivors)}. Writes that only other machines "
                 f"have are lost.{removal} Make sure that the lost machines stay off: they could become a second site."
                 f"\n{MAY_BE_REUSED}\nContinue"
             )
         elif not self._continues:
             self._check_only_leaving([])
         if not self._history.has_unsettled_data:
-            self._begin("--recover")
-        save()
-        cluster.is_recovering = True
+            self._begin("abandon-lost")
+        self._site.replace_settings(self._file)
+        cluster.is_abandoning = True
         release = self._install()
         if cluster.primary is None:
             start_nodes(cluster, console, release, is_new_cluster=False)
         self._check_data(release)
-        self._switch(release, "--recover")
+        self._switch(release, "abandon-lost")
 
     def _check_data(self, release: Release) -> None:
         """Raise DeployError if an interrupted operation has changed the data, but switched only lost machines."""
@@ -147,7 +189,7 @@ class Removal:
         primary = cluster.wait_for_primary()
         if history.has_unsettled_data:
             raise DeployError("The site has a primary again, but saves nothing yet.")
-        page = installing.page_arguments(release) | {"path": ""}
+        page = installing.page_arguments(release) | {"path": ""}  # only the migrations matter, so request no page
         if not primary.task(release.id, "trial", **page).get("has_later_migrations"):
             return
         known = primary.task(release.id, "known_migrations")
@@ -162,6 +204,7 @@ class Removal:
         self._console.note(f"Warning: the database has migrations that release {release.id} lacks. Deploy newer code.")
 
     def _check_only_leaving(self, names: Sequence[str]) -> None:
+        """Raise DeployError if the settings lack a deployed node besides these."""
         missing = sorted(set(self._nodes).difference(self._remaining.machines, names))
         if missing:
             raise DeployError(
@@ -172,13 +215,14 @@ class Removal:
         return self._history.plan(target, self._previous, action=action, values=names)
 
     def _begin(self, action: str, names: Sequence[str] = ()) -> None:
+        """Store the intent before the first change, so that the status reports an interruption."""
         intent = self._plan(self._history.deployed, action, names)
         self._cluster.store_intent(replace(intent, generation=self._cluster.next_generation()))
 
     def _end_membership(self, name: str, names: Sequence[str]) -> None:
         """Remove a member, and stop its node. Its Caddy passes visitors on until the machine is turned off."""
         cluster = self._cluster
-        staying = [each for each in cluster.running if each.name not in names]
+        staying = [machine for machine in cluster.running if machine.name not in names]
         cluster.wait_until_healthy(staying)
         successor = cluster.successor(staying)
         if cluster.primary not in staying:
@@ -199,7 +243,8 @@ class Removal:
         with self._console.step("Checking the remaining machines"):
             preflight.check_machines(cluster)
         installing.claim_machines(cluster, installing.cluster_secrets(cluster), set(self._nodes) - set(remaining))
-        release = installing.install_stored(cluster, self._console, self._history.deployed, self._directory, remaining)
+        directory = self._site.temporary
+        release = installing.install_stored(cluster, self._console, self._history.deployed, directory, remaining)
         self._dns.update_machines(release)
         return release
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
+from litefs_django.deploy.commands.deployment import Deployment
+from litefs_django.deploy.common.old_flags import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import preflight
@@ -18,10 +19,39 @@ from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.switching import Switch
 
-_ACTION = "--swap"
+
+def replace_machines(site: Deployment, names: Sequence[str]) -> None:
+    """Set up the machines of these names with the deployed release."""
+    with site.locks() as stack:
+        with site.console.step("Checking the machines"):
+            site.cluster.connect(stack)
+            _check_replacement(site.cluster, site.console, names)
+            preflight.check_upgraded(site.cluster.machines)
+        site.note_machines("Start it, or replace it, too.")
+        _set_up(site, names)
 
 
-def check_replacement(cluster: Cluster, console: Console, names: Sequence[str]) -> None:
+def _set_up(site: Deployment, names: Sequence[str]) -> None:
+    cluster = site.cluster
+    console = site.console
+    history = History(cluster)
+    for machine in map(cluster.find, names):
+        if machine.facts.generation and history.last.is_done:
+            console.note(f"Warning: {machine} is not a new machine. Check its address in MACHINES.")
+    console.note(f"The site keeps release {history.deployed}, with its code and its secrets.")
+    installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+    release = installing.install_stored(cluster, console, history.deployed, site.temporary)
+    dns = DnsSetup(cluster, console, site.project)
+    dns.update_machines(release)
+    switch = Switch(cluster, console, release, history.plan(release.id, action="replace", values=names))
+    switch.begin()
+    if switch.is_needed:
+        switch.one_by_one()
+    switch.complete(cluster.machines)
+    finish(cluster, console, release, dns)
+
+
+def _check_replacement(cluster: Cluster, console: Console, names: Sequence[str]) -> None:
     """Raise DeployError unless the machines of these names can join the deployed site."""
     _check_new_machines(cluster, names)
     if cluster.newest is None:
@@ -31,7 +61,7 @@ def check_replacement(cluster: Cluster, console: Console, names: Sequence[str]) 
         )
     preflight.check_owner(cluster, cluster.newest)
     intent = cluster.intent
-    if intent is not None and not intent.is_done and intent.action != _ACTION:
+    if intent is not None and not intent.is_done and intent.action != "replace":
         raise DeployError("`litefs_deploy replace` cannot run while another command is unfinished.")
     release = cluster.newest.read_release(cluster.newest.facts.current)
     _check_same_nodes(cluster, release)
@@ -68,29 +98,10 @@ def _check_same_nodes(cluster: Cluster, release: Release) -> None:
 
 
 def _use_deployed_domains(cluster: Cluster, release: Release) -> None:
-    """The checkout may have domains or a DNS provider that are not deployed."""
+    """Continue with the deployed domains and DNS provider. The checkout may have others, which are not deployed."""
     has_dns = any(machine.facts.has_dns for machine in cluster.machines)
     dns = cluster.deploy.dns if has_dns else None
     cluster.forget(replace(cluster.deploy, domains=[release.domain, *release.other_domains], dns=dns))
-
-
-def replace_machines(cluster: Cluster, console: Console, names: Sequence[str], directory: Path, project: Path) -> None:
-    """Call `check_replacement` first. `directory` is for temporary files."""
-    history = History(cluster)
-    for machine in map(cluster.find, names):
-        if machine.facts.generation and history.last.is_done:
-            console.note(f"Warning: {machine} is not a new machine. Check its address in MACHINES.")
-    console.note(f"The site keeps release {history.deployed}, with its code and its secrets.")
-    installing.claim_machines(cluster, installing.cluster_secrets(cluster))
-    release = installing.install_stored(cluster, console, history.deployed, directory)
-    dns = DnsSetup(cluster, console, project)
-    dns.update_machines(release)
-    switch = Switch(cluster, console, release, history.plan(release.id, action=_ACTION, values=names))
-    switch.begin()
-    if switch.is_needed:
-        switch.one_by_one()
-    switch.complete(cluster.machines)
-    finish(cluster, console, release, dns)
 
 
 def check_deploy(cluster: Cluster, console: Console, *, is_dry_run: bool = False) -> None:
@@ -101,14 +112,14 @@ def check_deploy(cluster: Cluster, console: Console, *, is_dry_run: bool = False
     nodes = cluster.newest.read_release(cluster.newest.facts.current).nodes
     replaced = [name for name in new if name in nodes]
     last = History(cluster).last
-    is_deploying = not last.action and not last.is_done
+    is_deploying = last.action == DEPLOY and not last.is_done
     if not replaced or is_deploying:
         return
     problem = (
         f"This deploy replaces {', '.join(replaced)}, and also ships the code and the secrets of this checkout. To "
         f"keep the deployed ones, run `litefs_deploy replace {' '.join(replaced)}` instead."
     )
-    if last.action and not is_dry_run:
+    if last.action != DEPLOY and not is_dry_run:
         console.insist(problem, "Deploy nevertheless")
     else:
         console.note(f"Warning: {problem}")

@@ -46,7 +46,7 @@ class Restore:
         assert cluster.newest is not None
         self.current = cluster.newest.facts.current
         self._previous = cluster.newest.facts.previous
-        is_same = last.action == "--restore" and typed in (*last.values, last.moment)
+        is_same = last.action == "restore" and typed in (*last.values, last.moment)
         continues = is_same and (not last.is_done or bool(history.late))
         self.needs_only_switch = continues and (history.is_switched or not last.changes_data)
         if continues:
@@ -75,7 +75,7 @@ class Restore:
         cluster.mark_as_done()
 
     def _begin(self, release: Release, previous: str, **fields: object) -> Switch:
-        intent = self._history.plan(release.id, previous, action="--restore", **fields)
+        intent = self._history.plan(release.id, previous, action="restore", **fields)
         switch = Switch(self._cluster, self._console, release, intent)
         switch.begin()
         return switch
@@ -106,7 +106,7 @@ class Restore:
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
         exact = found["moment"]
-        if self.last.action == "--restore" and self.last.is_done and exact == self.last.moment:
+        if self.last.action == "restore" and self.last.is_done and exact == self.last.moment:
             problem = (
                 f"The data was already restored to {exact}. Another restore undoes the writes since then, so it needs "
                 "your confirmation in a terminal."
@@ -120,12 +120,12 @@ class Restore:
             if found.get("can_try"):  # machine format 10 has no such task
                 self._try_migrations(current, will_apply=release is current)
         console.note(IN_THE_DATA)
-        is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
+        is_begun = self.last.action == "restore" and not self.last.is_done and self.last.target == release.id
         secrets = OldSecrets.find(self._cluster, self.current, release.id)
         secrets.confirm(console, has_consent=replaces_secrets or is_begun)
         console.confirm(f"Replace the site's data, and keep the present data on {primary.name}")
         may_be_half_restored = self._history.has_unsettled_data and primary.facts.is_pinned
-        keeps_undo = self.last.action == "--restore" and may_be_half_restored
+        keeps_undo = self.last.action == "restore" and may_be_half_restored
         switch = self._begin(
             release,
             previous,

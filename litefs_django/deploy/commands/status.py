@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 from django.template.defaultfilters import filesizeformat
 
@@ -17,28 +17,14 @@ from litefs_django.db.moments import format_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.machines import health, preflight
+from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import read_keys
-from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.rollout.installing import names
+from litefs_django.deploy.machines.machine import Machine, names
+from litefs_django.deploy.machines.preflight import connect_to_deployed
 from litefs_django.deploy.rollout.upgrading import too_old
 
 _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
 _NOT_SERVING = (Rule.NODE_DOWN, Rule.VOTER_UNREACHABLE, Rule.RELEASE_FAILED, Rule.RELEASE_OUTDATED, Rule.SERVER_HELD)
-
-
-def deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
-    """Connect, and return the machines that have a release, those of the last deploy first. `stack` locks them."""
-    cluster.connect(stack)
-    found = [each for each in cluster.machines if each.facts.current and each.facts.node == each.name]
-    found = [each for each in found if preflight.has_domain(cluster, each)]
-    if not found:
-        lines = [*map(str, cluster.absent.values()), "No machine that answers runs this site."]
-        if not cluster.machines:
-            lines.append('If all are lost for good, see "After the loss of all machines" in the manual.')
-        raise DeployError("\n".join(lines))
-    return sorted(found, key=lambda machine: (-machine.facts.generation, machine.is_witness))
 
 
 def chosen(cluster: Cluster, machines: Sequence[Machine], node: str) -> Machine:
@@ -50,7 +36,7 @@ def chosen(cluster: Cluster, machines: Sequence[Machine], node: str) -> Machine:
 
 def manage(cluster: Cluster, arguments: Sequence[str], node: str | None = None) -> int:
     """Run a management command on `node`, or on the primary; without one, on another node. Return its exit code."""
-    machines = deployed(cluster)
+    machines = connect_to_deployed(cluster)
     if node is not None:
         machine = chosen(cluster, machines, node)
     else:
@@ -65,15 +51,9 @@ def manage(cluster: Cluster, arguments: Sequence[str], node: str | None = None) 
     return machine.run(*_MANAGE, *arguments, output=sys.stdout.buffer)
 
 
-def secret_key(cluster: Cluster) -> str:
-    """Return the SECRET_KEY that the site uses."""
-    machine = deployed(cluster)[0]
-    return read_keys(machine, machine.facts.current)[0]
-
-
 def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -> int:
     """Print the release of each machine, litefs_status, and what fails for visitors. Return 1 if something is wrong."""
-    machines = deployed(cluster)
+    machines = connect_to_deployed(cluster)
     release = machines[0].read_release(machines[0].facts.current)
     visit = run_in_thread(lambda: health.visit_site(cluster, release))
     lacking = _show_releases(cluster, console, release_id=machines[0].facts.current)

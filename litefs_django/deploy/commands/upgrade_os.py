@@ -10,9 +10,8 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.rollout.holding import await_servers
-from litefs_django.deploy.rollout.installing import names
 
 _BOOT_TIMEOUT = 600.0  # seconds
 

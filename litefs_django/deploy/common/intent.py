@@ -5,18 +5,18 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.json_records import from_json
-from litefs_django.deploy.common.subcommands import word_for
+from litefs_django.deploy.common.old_flags import DEPLOY, flag_for, word_for
 
+# Messages call any other operation by its word.
 _NOUNS = {
-    "": "deploy",
-    "--remove": "removal",
-    "--recover": "recovery",
-    "--change-secret": "change of the secret",
-    "--swap": "replacement",
+    "remove": "removal",
+    "abandon-lost": "recovery",
+    "change-cluster-secret": "change of the secret",
+    "replace": "replacement",
 }
 
 
@@ -24,7 +24,7 @@ _NOUNS = {
 class Intent:
     """An operation. Each machine stores a copy, which all formats since 7 read. Releases are ids, or ""."""
 
-    action: str = ""  # a key of SUBCOMMANDS; "" for a deploy
+    action: str = DEPLOY  # the word of a subcommand
     values: Sequence[str] = ()  # of that subcommand
     generation: int = 0  # the one that a machine gets with the switch
     target: str
@@ -42,18 +42,19 @@ class Intent:
 
     @property
     def removes_machines(self) -> bool:
-        return self.action in ("--remove", "--recover")
+        return self.action in ("remove", "abandon-lost")
 
     @property
     def goes_back(self) -> bool:
-        return self.action in ("--rollback", "--restore")
+        return self.action in ("rollback", "restore")
 
     @property
     def has_good_target(self) -> bool:
         """True if the target's code has served before."""
         if self.removes_machines:
+            # A removal keeps the deployed code. If that has not served, its way back is the last good release.
             return self.previous != self.last_good
-        if self.action == "--swap":
+        if self.action == "replace":
             return True
         return self.goes_back and self.target in (self.last_good, self.earlier)
 
@@ -63,10 +64,20 @@ class Intent:
 
     @classmethod
     def parse(cls, text: str) -> Intent | None:
-        return from_json(cls, json.loads(text)) if text else None
+        """Return the intent in a machine's file, or None if the file is empty."""
+        if not text:
+            return None
+        stored = json.loads(text)
+        return from_json(cls, stored, action=word_for(stored.get("action", "")))
+
+    def as_json(self) -> str:
+        """Return the content of that file. It has the action's old flag, which earlier formats expect."""
+        return json.dumps(asdict(self) | {"action": flag_for(self.action)})
 
 
 def as_unfinished(action: str, values: Sequence[str] = ()) -> Problem:
-    noun = _NOUNS.get(action) or action.removeprefix("--")
-    command = shlex.join(filter(None, ["manage.py", "litefs_deploy", word_for(action), *values]))
+    """Return the problem that an operation has not ended. Its fix is the command that finishes it."""
+    noun = _NOUNS.get(action, action)
+    arguments = [] if action == DEPLOY else [action, *values]
+    command = shlex.join(["manage.py", "litefs_deploy", *arguments])
     return Rule.UNFINISHED.problem(f"A {noun} is unfinished.", fix=f"To finish it, run on your computer: {command}")

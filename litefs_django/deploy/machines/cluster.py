@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import getpass
-import json
 import secrets
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import wait
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
@@ -36,7 +35,7 @@ _HEALTH_TIMEOUT = 60.0  # seconds
 class Cluster:
     """`machines` are those that answer, `absent` the others. `status` is the last JSON of litefs_status, or empty.
 
-    `is_recovering` is True if the owner has given up the data that only lost machines have.
+    `is_abandoning` is True if the owner has given up the data that only lost machines have.
     """
 
     def __init__(self, deploy: DeploySettings, console: Console) -> None:
@@ -44,7 +43,7 @@ class Cluster:
         self.machines = [Machine(name, to, is_witness=name in deploy.witnesses) for name, to in deploy.machines.items()]
         self.absent: dict[Machine, Unreachable] = {}
         self.status: Mapping[str, Any] = {}
-        self.is_recovering = False
+        self.is_abandoning = False
         self._console = console
         self.lock: Callable[[Machine], None] = lambda machine: None  # takes a lock again, after a reboot
 
@@ -201,7 +200,7 @@ class Cluster:
 
     def store_intent(self, intent: Intent) -> None:
         def store(machine: Machine) -> None:
-            machine.change("store_intent", json.dumps(asdict(intent)))
+            machine.change("store_intent", intent.as_json())
             machine.facts = replace(machine.facts, intent=intent)
 
         self._console.may_repeat = not intent.is_done
@@ -217,7 +216,7 @@ class Cluster:
         if any(machine.is_locked_by_other for machine in self.machines):
             return None
         if any(machine.facts.next_secret for machine in self.machines):
-            return as_unfinished("--change-secret")
+            return as_unfinished("change-cluster-secret")
         intent = self.intent
         return as_unfinished(intent.action, intent.values) if intent and not intent.is_done else None
 

@@ -48,33 +48,22 @@ def _run_module(machine: Machine, release: str, *arguments: str) -> str:
 
 @dataclass(frozen=True)
 class DeployedSecrets:
-    """`replaced` has digests of the values that earlier deploys have replaced. They reveal an old file."""
+    """The variables of the deployed release, and the SECRET_KEY that the first deploy has generated.
+
+    `replaced` has salted digests of the values that earlier deploys have replaced. They reveal an old file.
+    """
 
     variables: Mapping[str, str]
     replaced: Sequence[str]
     generated_key: str
     salt: str
-    requirements_time: str = ""
-    known_warnings: Sequence[str] = ()
-    release: Release | None = None
 
     @classmethod
-    def read(cls, machine: Machine) -> DeployedSecrets:
+    def read(cls, machine: Machine, release: Release) -> DeployedSecrets:
+        """Return the secrets of the machine's current release."""
         facts = machine.facts
         variables = read_variables(machine, facts.current)
-        manifest = machine.ask("release_file", facts.current, "release.json")
-        fields = json.loads(manifest)
-        return cls(
-            variables=variables,
-            generated_key=facts.secret_key,
-            salt=facts.litefs_secret,
-            # Machine format 3 lacks these two keys.
-            replaced=fields.get("replaced_secrets", []),
-            requirements_time=fields.get("requirements_time", ""),
-            # Machine format 6 and older lack this one.
-            known_warnings=fields.get("known_warnings", ()),
-            release=Release.parse(manifest.encode()),
-        )
+        return cls(variables, release.replaced_secrets, facts.secret_key, facts.litefs_secret)
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
         """Return the names of the variables that are added, changed or removed."""

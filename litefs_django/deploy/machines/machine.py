@@ -9,7 +9,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
@@ -256,6 +256,11 @@ class Machine:
                 "asks for no password."
             )
         return Unreachable(f"{self} is unreachable: {text or 'the connection was closed'}")
+
+
+def names(machines: Iterable[Machine]) -> str:
+    """Return the names of these machines, for a message."""
+    return ", ".join(machine.name for machine in machines)
 
 
 def _after_login(output: bytes) -> str:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from functools import partial
 from ipaddress import ip_address
 
 from litefs_django._litefs.install.build import ARCHITECTURES
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.subcommands import word_for
 from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
@@ -51,6 +51,19 @@ def has_domain(cluster: Cluster, machine: Machine) -> bool:
     return not set(machine.facts.domains).isdisjoint(cluster.deploy.domains)
 
 
+def connect_to_deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
+    """Connect, and return the machines that have a release, those of the last deploy first. `stack` locks them."""
+    cluster.connect(stack)
+    found = [machine for machine in cluster.machines if machine.facts.current and machine.facts.node == machine.name]
+    found = [machine for machine in found if has_domain(cluster, machine)]
+    if not found:
+        lines = [*map(str, cluster.absent.values()), "No machine that answers runs this site."]
+        if not cluster.machines:
+            lines.append('If all are lost for good, see "After the loss of all machines" in the manual.')
+        raise DeployError("\n".join(lines))
+    return sorted(found, key=lambda machine: (-machine.facts.generation, machine.is_witness))
+
+
 def check_machines(cluster: Cluster) -> None:
     """Check all that does not depend on the release. Reads the cluster's status."""
     _check_enough_answer(cluster)
@@ -85,7 +98,7 @@ def _check_members(cluster: Cluster) -> None:
     for machine in cluster.running:
         if not machine.facts.current or machine.facts.service == "inactive":
             raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
-    will_bootstrap = cluster.is_recovering and cluster.primary is None
+    will_bootstrap = cluster.is_abandoning and cluster.primary is None
     removed = sorted(set(cluster.members) - set(cluster.deploy.machines))
     if removed and not will_bootstrap:
         raise DeployError(
@@ -94,16 +107,18 @@ def _check_members(cluster: Cluster) -> None:
         )
 
 
-def check_operation(cluster: Cluster, action: str) -> None:
+def check_operation(cluster: Cluster, word: str) -> None:
     """Raise DeployError if an unfinished operation or a retired machine prevents this subcommand."""
     for machine in cluster.machines:
         _check_not_retired(cluster, machine)
-    if action not in ("--change-secret", "--download") and any(each.facts.next_secret for each in cluster.machines):
+    is_half_changed = any(machine.facts.next_secret for machine in cluster.machines)
+    if is_half_changed and word not in ("change-cluster-secret", "download"):
         raise DeployError(_HALF_CHANGED_SECRET)
     pinned = [machine for machine in cluster.machines if machine.facts.is_pinned]
-    if action in ("--shrink", "--update") and pinned:
-        command = f"`litefs_deploy {word_for(action)}`"
-        raise DeployError(f"{command} cannot run: an interrupted command has left {pinned[0].name} without a server.")
+    if pinned and word in ("shrink", "upgrade-os"):
+        raise DeployError(
+            f"`litefs_deploy {word}` cannot run: an interrupted command has left {pinned[0].name} without a server."
+        )
 
 
 def check_upgraded(machines: Iterable[Machine]) -> None:

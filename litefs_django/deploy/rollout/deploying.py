@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
-from litefs_django.deploy import layout
+from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
-from litefs_django.deploy.machines import health
+from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
@@ -18,117 +16,85 @@ from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
-from litefs_django.deploy.rollout.installing import names, page_arguments
 from litefs_django.deploy.rollout.migrating import Migrations, rehearse
 from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, UploadMove
 from litefs_django.deploy.rollout.rollback import roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
-from litefs_django.deploy.rollout.switching import Switch, can_forward_page
+from litefs_django.deploy.rollout.switching import Switch
+from litefs_django.deploy.rollout.trying import check_not_older, try_release
+
+
+@dataclass(frozen=True, kw_only=True)
+class Choices:
+    """The owner's options for a deploy, named as on the command line."""
+
+    copy_data: bool | None = None  # None asks the owner
+    keep_serving: bool = False
+    replace_secrets: bool = False
+    update_requirements: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shipment:
+    """All that a deploy brings to the machines."""
+
+    release: Release
+    archive: Path
+    site: Site
+    dns: DnsSetup
+    data: LocalData | None  # to copy into a new cluster
+    backup: str | None  # its URL, for messages
+    is_new_site: bool  # True if the owner has named the domain and the machines
 
 
 class Rollout:
     """Installs a release, tries it, and switches to it. `directory` is for temporary files."""
 
-    def __init__(self, cluster: Cluster, console: Console, directory: Path) -> None:
+    def __init__(
+        self, cluster: Cluster, console: Console, directory: Path, shipment: Shipment, choices: Choices
+    ) -> None:
         self._cluster = cluster
         self._console = console
         self._directory = directory
+        self._shipment = shipment
+        self._choices = choices
+        self._release = shipment.release
         self._history = History(cluster)
-        self._current = self._history.deployed
+        self._current = self._history.deployed  # the id of the deployed release; "" in a first deploy
+        self._had_data = any(machine.facts.has_data for machine in cluster.machines)
+
+        # The steps find these for later steps.
+        self._stops_all = False  # True if the nodes are too old to run beside this version
+        self._running: list[Machine] = []  # before the deploy has started any node
+        self._is_up = False  # True if the site has a primary that the new release can use
         self._move: UploadMove | None = None  # while the deployed release still has its uploads in the database
-        self._migrated: list[Machine] = []  # those that had all migrations in the trial, if the primary had them, too
+        self._needs_rehearsal = True
+        self._migrated: list[Machine] = []  # those whose server may start without litefs_migrate
+        self._data = shipment.data  # without the uploads, if the backup has them
 
-    def deploy(
-        self,
-        release: Release,
-        archive: Path,
-        data: LocalData | None,
-        dns: DnsSetup,
-        *,
-        keeps_serving: bool,
-        replaces_secrets: bool,
-        is_new_site: bool,
-        has_alert_urls: bool,
-        has_database_cache: bool,
-        backup: str,
-    ) -> None:
-        """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
-        cluster = self._cluster
-        had_data = any(machine.facts.has_data for machine in cluster.machines)
+    def deploy(self) -> None:
+        """Run the steps in order. Each one does nothing if this deploy does not need it."""
         self._check_data_is_settled()
-        if is_new_site and not self._current:
-            new_cluster.mark_as_new_site(cluster)
-        installing.install(cluster, self._console, release, archive)
-        stops_all = upgrading.must_stop_all(cluster)
-        upgrading.stop_left_behind(cluster, self._console)
-        running = cluster.running
-        is_up = bool(self._current and cluster.primary) and not stops_all
-        if has_database_cache and is_up:  # the trial's page may use the cache
-            cluster.wait_for_primary().manage("createcachetable", release=release.id)
-        self._move = self._plan_move(release, has_backup=bool(backup))
-        if self._move and is_up:
-            self._move.begin()
-        needs_no_rehearsal = self._rehearse_upgrade(release) if stops_all else self._try(release)
-        if has_alert_urls:
-            self._check_alerts(release)
-        dns.install(release)
-        self._start(release, backup, is_upgrade=stops_all)
-        if not self._current:
-            data = self._choose_first_data(release, backup, data, had_data=had_data, replaces_secrets=replaces_secrets)
-        if data is not None:
-            with self._console.step(f"Copying {data}"):
-                data.copy_to(cluster, cluster.wait_for_primary(), release, self._directory, self._console)
-        if has_database_cache and not is_up:
-            cluster.wait_for_primary().manage("createcachetable", release=release.id)
-        self._rehearse_and_switch(release, running, rehearses=not needs_no_rehearsal, keeps_serving=keeps_serving)
-        if release.shares_uploads:  # also after an interrupted move or restore
-            UploadMove(cluster, self._console, release).finish()
-        self._check_first_data(release, data)
-        dns.hand_over()
-        if backup:
-            rebuilding.record_key(cluster, self._console, release)
-        finish(cluster, self._console, release, dns)
+        self._install_release()
+        self._find_usable_nodes()
+        self._prepare_running_site()
+        self._try_release()
+        self._check_alerts()
+        self._shipment.dns.install(self._release)
 
-    def _check_first_data(self, release: Release, data: LocalData | None) -> None:
-        if not self._current:
-            self._check_data(release, "check_stored_domains", "The domain in the database was not checked")
-        if data is not None and data.uploads is not None:
-            self._check_data(release, "check_stored_links", "The links to uploads were not checked")
+        self._stop_old_nodes()
+        self._start_nodes()
+        self._prepare_started_site()
+        self._rehearse_and_switch()
 
-    def _plan_move(self, release: Release, *, has_backup: bool) -> UploadMove | None:
-        """Return None unless the site may still use uploads in its database. On new machines, a backup brings them."""
-        if not release.shares_uploads:
-            return None
-        is_needed = has_backup
-        if self._current:
-            deployed = installing.find_stored(self._cluster, self._current).read_release(self._current)
-            is_needed = not deployed.shares_uploads
-        return UploadMove(self._cluster, self._console, release) if is_needed else None
-
-    def _rehearse_and_switch(
-        self, release: Release, running: list[Machine], *, rehearses: bool, keeps_serving: bool
-    ) -> None:
-        cluster = self._cluster
-        switch = Switch(cluster, self._console, release, self._history.plan(release.id))
-        migrations = None
-        move_seconds = self._move.seconds if self._move else None
-        if self._current and switch.is_needed and (rehearses or move_seconds is not None):
-            primary = cluster.wait_for_primary()
-            migrations = rehearse(
-                cluster, self._console, primary, release, keeps_serving=keeps_serving, move_seconds=move_seconds
-            )
-        try:
-            switch.begin()
-            self._switch(switch, migrations)
-            switch.complete(cluster.machines)
-        except NotServing as error:
-            new = migrations.names if migrations else []
-            failure = roll_back_failure(cluster, self._console, self._directory, error, running, new)
-            if self._move and self._current:
-                failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
-            raise failure from error
+        self._finish_moving_uploads()
+        self._check_first_data()
+        self._shipment.dns.hand_over()
+        self._record_key()
+        finish(self._cluster, self._console, self._release, self._shipment.dns)
 
     def _check_data_is_settled(self) -> None:
+        """Ask before deploying over a rollback or a restore that has stopped within its change of the data."""
         last = self._history.last
         if self._history.has_unsettled_data:
             problem = "An interrupted restore may have replaced only some of the databases."
@@ -139,17 +105,61 @@ class Rollout:
                 )
             self._console.insist(problem, "Deploy nevertheless")
 
-    def _rehearse_upgrade(self, release: Release) -> bool:
-        """Return False if the rehearsal has to wait until the new nodes run."""
-        primary = self._cluster.primary
-        if primary is None or not self._current:
-            return False
-        upgrading.rehearse(self._cluster, self._console, primary, release)
-        self._check_not_older(release, primary.facts.current, may_be_broken=True)
-        return True
+    def _install_release(self) -> None:
+        if self._shipment.is_new_site and not self._current:
+            new_cluster.mark_as_new_site(self._cluster)
+        installing.install(self._cluster, self._console, self._release, self._shipment.archive)
 
-    def _stop_all_and_try(self, release: Release) -> None:
-        """The trial loads this version with the machines' settings, so it has to wait for the end of the old nodes."""
+    def _find_usable_nodes(self) -> None:
+        """Find the nodes that can run beside this version. Stop those that have missed the site's upgrade."""
+        self._stops_all = upgrading.must_stop_all(self._cluster)
+        upgrading.stop_left_behind(self._cluster, self._console)
+        self._running = self._cluster.running
+        self._is_up = bool(self._current and self._cluster.primary) and not self._stops_all
+
+    def _prepare_running_site(self) -> None:
+        """Create the table of the cache, which the trial's page may use, and begin to move the uploads."""
+        if self._is_up:
+            self._create_cache_table()
+        if self._must_move_uploads():
+            self._move = UploadMove(self._cluster, self._console, self._release)
+            if self._is_up:
+                self._move.begin()
+
+    def _create_cache_table(self) -> None:
+        if self._shipment.site.has_database_cache:
+            self._cluster.wait_for_primary().manage("createcachetable", release=self._release.id)
+
+    def _must_move_uploads(self) -> bool:
+        if not self._release.shares_uploads:
+            return False
+        if not self._current:
+            # A backup may have uploads in its database.
+            return bool(self._shipment.backup)
+        return not installing.read_stored(self._cluster, self._current).shares_uploads
+
+    def _try_release(self) -> None:
+        """Try the release while the old one serves. It cannot open the mount of old nodes, so it gets copies there."""
+        cluster = self._cluster
+        primary = cluster.primary
+        if not self._stops_all:
+            self._needs_rehearsal, self._migrated = try_release(cluster, self._console, self._release)
+        elif primary is not None and self._current:
+            upgrading.rehearse(cluster, self._console, primary, self._release)
+            check_not_older(cluster, self._console, self._release, primary.facts.current, may_be_broken=True)
+            self._needs_rehearsal = False
+
+    def _check_alerts(self) -> None:
+        machine = self._cluster.machines[0]
+        # With the same fingerprint, the URLs have not changed.
+        if "alerts" in self._shipment.site.extras and machine.facts.fingerprint != self._release.fingerprint:
+            for warning in machine.task(self._release.id, "check_alerts"):
+                self._console.note(f"Warning: {warning}")
+
+    def _stop_old_nodes(self) -> None:
+        """Stop all nodes if they are too old, and run the trial, which had to wait for that."""
+        if not self._stops_all:
+            return
         cluster = self._cluster
         console = self._console
         console.note(f"Warning: {upgrading.describe_stop(cluster)}")
@@ -159,10 +169,10 @@ class Rollout:
         could_serve = cluster.primary is not None and not is_any_pinned(cluster)
         if cluster.primary is not None:
             cluster.wait_until_healthy(running)
-        cluster.store_intent(self._history.plan(release.id, generation=cluster.next_generation()))
+        self._store_intent()
         upgrading.stop_all(cluster, console)
         try:
-            self._try(release)
+            self._migrated = try_release(cluster, console, self._release).migrated
         except DeployError as error:
             if not could_serve:
                 raise
@@ -170,25 +180,86 @@ class Rollout:
             cluster.store_intent(self._history.last)
             raise DeployError(f"{error} The nodes run release {self._current} again.") from error
 
-    def _start(self, release: Release, backup: str, *, is_upgrade: bool = False) -> None:
+    def _store_intent(self) -> None:
+        self._cluster.store_intent(self._history.plan(self._release.id, generation=self._cluster.next_generation()))
+
+    def _start_nodes(self) -> None:
         """Start the nodes if there is no primary. The trial could then not compare the release with the tables."""
         cluster = self._cluster
-        if is_upgrade:
-            self._stop_all_and_try(release)
+        console = self._console
+        release = self._release
         is_repair = cluster.primary is None or is_any_pinned(cluster)
         had_data = any(machine.facts.has_data for machine in cluster.data_nodes)
         if cluster.primary is None or not self._current:
-            cluster.store_intent(self._history.plan(release.id, generation=cluster.next_generation()))
-            start_nodes(cluster, self._console, release, is_new_cluster=not self._current, is_upgrade=is_upgrade)
-        if backup and self._current:
+            self._store_intent()
+            start_nodes(cluster, console, release, is_new_cluster=not self._current, is_upgrade=self._stops_all)
+        if self._shipment.backup and self._current:
             if not any(machine.facts.generation for machine in cluster.data_nodes):  # only a witness has survived
-                rebuilding.check_restored(cluster, self._console, release, replaces_secrets=False)
+                rebuilding.check_restored(cluster, console, release, replaces_secrets=False)
             elif not had_data:
-                rebuilding.note_moments(cluster, self._console)
+                rebuilding.note_moments(cluster, console)
         if is_repair and self._current not in ("", release.id) and not cluster.is_too_old(self._current):
-            self._check_not_older(release, self._current, may_be_broken=True)
+            check_not_older(cluster, console, release, self._current, may_be_broken=True)
+
+    def _prepare_started_site(self) -> None:
+        """Give a new site its first data, and create the table of the cache if that was not possible before."""
+        cluster = self._cluster
+        if not self._current:
+            self._choose_first_data()
+        if self._data is not None:
+            with self._console.step(f"Copying {self._data}"):
+                self._data.copy_to(cluster, cluster.wait_for_primary(), self._release, self._directory, self._console)
+        if not self._is_up:
+            self._create_cache_table()
+
+    def _choose_first_data(self) -> None:
+        """Say which data the site starts with. Raise DeployError if its backup is missing, or does not fit."""
+        cluster = self._cluster
+        console = self._console
+        backup = self._shipment.backup
+        filled_databases = []
+        if backup or self._had_data:
+            filled_databases = cluster.wait_for_primary().task(self._release.id, "databases_with_tables")
+        if not filled_databases:
+            if backup:
+                new_cluster.refuse_unless_new_site(cluster, backup)
+            if self._data is None:
+                reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
+                console.note(f"The site starts with an empty database: the machines are new, and {reason}.")
+        elif not backup or (self._had_data and new_cluster.has_copied_data(cluster)):
+            console.note("The site starts with the data that the machines already have.")
+        else:
+            console.note(f"The site starts with the data of the backup in {backup}.")
+            rebuilding.check_restored(cluster, console, self._release, replaces_secrets=self._choices.replace_secrets)
+            if self._data is not None and self._data.uploads is not None:
+                console.note(f"Skipped {self._data.uploads}: the backup has the site's uploads.")
+                self._data = replace(self._data, uploads=None)
+
+    def _rehearse_and_switch(self) -> None:
+        """Try the migrations on a copy, and switch. Roll back if the release does not serve."""
+        cluster = self._cluster
+        switch = Switch(cluster, self._console, self._release, self._history.plan(self._release.id))
+        migrations = self._rehearse() if self._current and switch.is_needed else None
+        try:
+            switch.begin()
+            self._switch(switch, migrations)
+            switch.complete(cluster.machines)
+        except NotServing as error:
+            new = migrations.names if migrations else []
+            failure = roll_back_failure(cluster, self._console, self._directory, error, self._running, new)
+            if self._move and self._current:
+                failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
+            raise failure from error
+
+    def _rehearse(self) -> Migrations | None:
+        move_seconds = self._move.seconds if self._move else None
+        if not self._needs_rehearsal and move_seconds is None:
+            return None
+        keeps = self._choices.keep_serving
+        return rehearse(self._cluster, self._console, self._release, keeps_serving=keeps, move_seconds=move_seconds)
 
     def _switch(self, switch: Switch, migrations: Migrations | None) -> None:
+        """Switch all machines at once if the old release must not write meanwhile, and otherwise one by one."""
         if not self._current:
             switch.together("Migrating, and starting the servers", self._move.catch_up if self._move else lambda: None)
         elif self._move is not None:
@@ -203,95 +274,26 @@ class Rollout:
         else:
             switch.verify()
 
-    def _check_alerts(self, release: Release) -> None:
-        machine = self._cluster.machines[0]
-        if machine.facts.fingerprint != release.fingerprint:  # otherwise, the URLs have not changed
-            for warning in machine.task(release.id, "check_alerts"):
-                self._console.note(f"Warning: {warning}")
+    def _finish_moving_uploads(self) -> None:
+        # Also without a move in this deploy: an interrupted move or restore may have left uploads in the database.
+        if self._release.shares_uploads:
+            UploadMove(self._cluster, self._console, self._release).finish()
 
-    def _check_data(self, release: Release, task: str, failure: str) -> None:
+    def _check_first_data(self) -> None:
+        """Warn about domains and links in the data that do not fit the new site."""
+        if not self._current:
+            self._print_warnings("check_stored_domains", "The domain in the database was not checked")
+        if self._data is not None and self._data.uploads is not None:
+            self._print_warnings("check_stored_links", "The links to uploads were not checked")
+
+    def _print_warnings(self, task: str, failure: str) -> None:
         try:
-            warnings = self._cluster.wait_for_primary().task(release.id, task)
+            warnings = self._cluster.wait_for_primary().task(self._release.id, task)
         except DeployError as error:
             warnings = [f"{failure}: {error}"]
         for warning in warnings:
             self._console.note(f"Warning: {warning}")
 
-    def _choose_first_data(
-        self, release: Release, backup: str, data: LocalData | None, *, had_data: bool, replaces_secrets: bool
-    ) -> LocalData | None:
-        """Say which data the site starts with, and return what to copy. Raise DeployError if a backup is missing."""
-        cluster = self._cluster
-        note = self._console.note
-        filled_databases = []
-        if backup or had_data:
-            filled_databases = cluster.wait_for_primary().task(release.id, "databases_with_tables")
-        if not filled_databases:
-            if backup:
-                new_cluster.refuse_unless_new_site(cluster, backup)
-            if data is None:
-                reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
-                note(f"The site starts with an empty database: the machines are new, and {reason}.")
-        elif not backup or (had_data and new_cluster.is_new_site(cluster) and not rebuilding.restored_moments(cluster)):
-            # An earlier deploy has copied it.
-            note("The site starts with the data that the machines already have.")
-        else:
-            note(f"The site starts with the data of the backup in {backup}.")
-            rebuilding.check_restored(cluster, self._console, release, replaces_secrets=replaces_secrets)
-            if data is not None and data.uploads is not None:
-                note(f"Skipped {data.uploads}: the backup has the site's uploads.")
-                return replace(data, uploads=None)
-        return data
-
-    def _try(self, release: Release) -> bool:
-        """Start the release for a trial where it does not serve yet. Return True if it needs no migration."""
-        cluster = self._cluster
-        machines = [each for each in cluster.machines if _needs_trial(each, release)]
-        if not machines:
-            return True
-        can_forward = can_forward_page(cluster, release)
-
-        def try_on(machine: Machine) -> Any:
-            path = release.check_path if can_forward or machine is cluster.primary else ""
-            return machine.task(release.id, "trial", **page_arguments(release) | {"path": path})
-
-        with self._console.step(f"Trying the release on {names(machines)}"):
-            try:
-                found = cluster.each(try_on, machines)
-            except DeployError as error:
-                raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
-            if cluster.primary in found:  # a replica may have got its page from the primary's release
-                health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
-        if len(cluster.deploy.data_nodes) > 1:
-            for unshared in health.read_unshared(each.get("unshared", ()) for each in found.values()):
-                self._console.warn_once(unshared.describe(layout.SETTINGS_FILE))
-        if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
-            self._check_not_older(release, cluster.primary.facts.current)
-        migrated = [machine for machine, result in found.items() if result["is_migrated"]]
-        if cluster.primary in migrated:
-            self._migrated = migrated
-            return True
-        return cluster.primary is not None and cluster.primary not in found
-
-    def _check_not_older(self, release: Release, deployed: str, *, may_be_broken: bool = False) -> None:
-        """Stop a checkout that is older than the `deployed` release, and may not work with the tables."""
-        primary = self._cluster.wait_for_primary()
-        known = primary.task(release.id, "known_migrations")
-        try:
-            later = primary.task(deployed, "plan_way_back", known=known)["names"]
-        except DeployError as error:
-            if isinstance(error, Unreachable) or not may_be_broken:
-                raise
-            return
-        apps = {name.partition(".")[0] for name in known}
-        lacking = [name for name in later if name.partition(".")[0] in apps]
-        if lacking:
-            problem = (
-                f"The database has migrations that this release lacks: {', '.join(lacking)}. Its queries may fail. "
-                "Merge the deployed version first, or use `litefs_deploy rollback`."
-            )
-            self._console.insist(problem, "Deploy nevertheless")
-
-
-def _needs_trial(machine: Machine, release: Release) -> bool:
-    return machine.facts.serving != release.id and not (machine.is_witness and machine.facts.current == release.id)
+    def _record_key(self) -> None:
+        if self._shipment.backup:
+            rebuilding.record_key(self._cluster, self._console, self._release)

@@ -13,10 +13,10 @@ from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.certificates import open_to_visitors
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.dns_status import wait_for_records
+from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
-from litefs_django.deploy.rollout.installing import names
 
 _SETTLE_TIME = 10.0  # seconds
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready

@@ -10,8 +10,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.rollout.installing import names
+from litefs_django.deploy.machines.machine import Machine, names
 
 _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate a large database
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.machines.machine import RELEASES, Machine
+from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.machines.preflight import known_addresses
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.environment_file import as_shell
@@ -45,8 +45,8 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
 
     def claim(machine: Machine) -> None:
         own = addresses | {machine.name: "127.0.0.1"}
-        # Until a recovery is complete, it looks for the lost machines.
-        nodes = own if cluster.is_recovering else cluster.deploy.machines
+        # Until `abandon-lost` is complete, it looks for the lost machines.
+        nodes = own if cluster.is_abandoning else cluster.deploy.machines
         hosts = "\n".join(f"{own[name]} {name}{layout.HOST_SUFFIX}" for name in nodes)
         data = as_shell({"NODE": machine.name, **variables}).encode()
         machine.change("claim", " ".join(cluster.deploy.domains), hosts, " ".join(retired), data=data)
@@ -57,7 +57,7 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
 
 def can_run(cluster: Cluster, id: str, nodes: Collection[str]) -> bool:
     """Return True if a stored release has these nodes, and besides them only retired ones."""
-    own = set(find_stored(cluster, id).read_release(id).nodes)
+    own = set(read_stored(cluster, id).nodes)
     retired = {entry.partition(",")[0] for entry in cluster.retired}
     return own.issuperset(nodes) and own.difference(nodes) <= retired
 
@@ -87,7 +87,12 @@ def fetch_stored(cluster: Cluster, id: str, directory: Path, nodes: Collection[s
     return release, archive
 
 
+def read_stored(cluster: Cluster, id: str) -> Release:
+    return find_stored(cluster, id).read_release(id)
+
+
 def find_stored(cluster: Cluster, id: str) -> Machine:
+    """Return a machine that has the archive of this release. Raise DeployError."""
     for machine in cluster.machines:
         if id in machine.facts.stored:
             return machine
@@ -138,7 +143,3 @@ def clean(cluster: Cluster, console: Console, release: Release) -> list[str]:
 def page_arguments(release: Release) -> dict[str, str]:
     """Return the arguments of the tasks that start a server."""
     return {"release": f"{RELEASES}/{release.id}", "domain": release.domain, "path": release.check_path}
-
-
-def names(machines: Sequence[Machine]) -> str:
-    return ", ".join(machine.name for machine in machines)

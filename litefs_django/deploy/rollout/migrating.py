@@ -34,18 +34,13 @@ class Migrations:
 
 
 def rehearse(
-    cluster: Cluster,
-    console: Console,
-    primary: Machine,
-    release: Release,
-    *,
-    keeps_serving: bool,
-    move_seconds: float | None = None,
+    cluster: Cluster, console: Console, release: Release, *, keeps_serving: bool, move_seconds: float | None = None
 ) -> Migrations | None:
-    """Return None if there are no migrations. Raise DeployError if they cannot run, or the user cancels.
+    """Try the new migrations, and return them, or None. Raise DeployError if they cannot run, or the user cancels.
 
     `move_seconds` is the time for the last step of a move of the uploads, which always needs a hold.
     """
+    primary = cluster.wait_for_primary()
     with console.step("Trying the migrations on a copy of the database"):
         try:
             found = primary.task(release.id, "rehearse", **page_arguments(release))

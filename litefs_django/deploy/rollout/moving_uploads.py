@@ -9,10 +9,9 @@ from django.template.defaultfilters import pluralize
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.migrating import require_space
 
 AFTER_FAILURE = "If the new release has received uploads, they are missing until `move-uploads` succeeds."

@@ -6,6 +6,7 @@ import shlex
 
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.rollout.rebuilding import restored_moments
 
 _MARKER = "/etc/litefs-site/new-site"
 
@@ -15,13 +16,18 @@ def mark_as_new_site(cluster: Cluster) -> None:
     cluster.each(lambda machine: machine.change("write", _MARKER, data=b"yes"))
 
 
-def is_new_site(cluster: Cluster) -> bool:
+def _is_new_site(cluster: Cluster) -> bool:
     return any(cluster.each(lambda machine: machine.ask("content", _MARKER)).values())
+
+
+def has_copied_data(cluster: Cluster) -> bool:
+    """Return True if the machines' data is from an earlier attempt of a first deploy, and not from a backup."""
+    return _is_new_site(cluster) and not restored_moments(cluster)
 
 
 def refuse_unless_new_site(cluster: Cluster, backup: str) -> None:
     """Stop the nodes, which have restored nothing, and raise DeployError. They restore again at their next start."""
-    if is_new_site(cluster):
+    if _is_new_site(cluster):
         return
     # A request to the socket would start the node again.
     cluster.each(lambda machine: machine.change("systemctl", "stop", "litefs-site.socket"), cluster.data_nodes)

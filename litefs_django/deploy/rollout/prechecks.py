@@ -21,7 +21,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import check_not_committed, read_environment_file, readable_variables
-from litefs_django.deploy.packing.release import RESERVED_NAMES, ReleaseBuilder, digest
+from litefs_django.deploy.packing.release import RESERVED_NAMES, Release, ReleaseBuilder, digest
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import Requirements, find_requirements
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -33,9 +33,9 @@ from litefs_django.deploy.rollout.dns_setup import DnsSetup
 
 
 class Clearance:
-    """`builder` is None if the release does not load, and `deployed` before the first deploy.
+    """Runs the checks of the site and the machines, and collects their refusals and warnings.
 
-    `needs_editing` is True if a refusal asks for lines in the settings file.
+    Call `run`, `check_secrets` and `report`, in this order.
     """
 
     def __init__(
@@ -49,11 +49,12 @@ class Clearance:
         self._secret_key: str | None = None
         self._next_runs: list[str] = []
         self._lasting: list[str] = []  # warnings that are never only counted
+        self._needs_editing = False  # True if a refusal asks for lines in the settings file
         self.refusals = Refusals()
         self.warnings: list[str] = []
-        self.needs_editing = False
-        self.builder: ReleaseBuilder | None = None
-        self.deployed: DeployedSecrets | None = None
+        self.builder: ReleaseBuilder | None = None  # None if the release does not load
+        self.deployed_release: Release | None = None  # None before the first deploy
+        self.deployed: DeployedSecrets | None = None  # of that release
         self.dns = DnsSetup(cluster, console, file.project)
 
     def run(self, stack: ExitStack | None, *, is_new_site: bool) -> None:
@@ -69,7 +70,8 @@ class Clearance:
             dropping = run_in_thread(lambda: firewalls.find_dropping(cluster))
             machines = run_in_thread(lambda: preflight.check_all(cluster, requirements, self.warnings.append))
             if cluster.newest is not None and preflight.has_domain(cluster, cluster.newest):
-                self.deployed = DeployedSecrets.read(cluster.newest)
+                self.deployed_release = cluster.newest.read_release(cluster.newest.facts.current)
+                self.deployed = DeployedSecrets.read(cluster.newest, self.deployed_release)
         with refusals.collecting():
             self._check_site(requirements, is_new_site=is_new_site)
         if machines is not None:
@@ -97,7 +99,7 @@ class Clearance:
             if count := len(self.warnings) + len(self._lasting):
                 self._console.note(f"{count} warning{pluralize(count)}, which --verbosity 2 shows.")
             return
-        known = self.deployed.known_warnings if self.deployed and not shows_all else ()
+        known = self.deployed_release.known_warnings if self.deployed_release and not shows_all else ()
         new = [text for text in self.warnings if digest(text) not in known]
         for text in (*new, *self._lasting):
             self._console.note(f"Warning: {self.without_unwritten_file(text)}")
@@ -115,6 +117,11 @@ class Clearance:
         deploy = self._cluster.deploy
         if not exists(deploy.environment_path(self._file.project)):
             self._console.note(f"There is no {deploy.env_file} yet. If you create it, add it to .gitignore.")
+
+    @property
+    def needs_settings_file(self) -> bool:
+        """True if the owner has to open the settings file to fix a refusal."""
+        return self._needs_editing or self._file.path.name in str(self.refusals)
 
     def without_unwritten_file(self, text: str) -> str:
         """Return a hint that does not name the settings file, if that is not written yet. The owner would create it."""
@@ -203,7 +210,7 @@ class Clearance:
         )
         review = ReleaseReview(project, file.text, environment, self._temporary)
         review.run(self.refusals, requirements, has_several_processes=self._has_several_processes(environment))
-        self.needs_editing = review.site is None
+        self._needs_editing = review.site is None
         self._secret_key = review.secret_key
         if review.secret_key == "":
             self.refusals.add(f"SECRET_KEY is empty. In {project.deploy.env_file}, give it a value or remove its line.")
@@ -240,7 +247,7 @@ class Clearance:
             self._lasting += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
         elif stopping:
             silenced = [*self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]
-            self.needs_editing = True
+            self._needs_editing = True
             self.refusals.add(*map(str, stopping))
             self.refusals.preface = (
                 f"The checks have found problems. If one does not apply to your site, silence its id in "

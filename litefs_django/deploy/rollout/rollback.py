@@ -14,13 +14,12 @@ from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Call, Machine
+from litefs_django.deploy.machines.machine import Call, Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
-from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.moving_uploads import check_sharing
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
@@ -56,14 +55,16 @@ class _WayBack:
 
 def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_secrets: bool) -> None:
     """Finish an interrupted rollback, undo a deploy that has not served, or return to the release before."""
+    if cluster.newest is not None:
+        installing.claim_machines(cluster, installing.cluster_secrets(cluster))
     history = History(cluster)
     last = history.last
     target, previous = choose_links(cluster, history)
     if history.late:
         console.note(f"The last rollback or restore has not reached {names(history.late)}. The site keeps its release.")
-    if last.action == "--rollback" and last.is_done and target != history.good:
+    if last.action == "rollback" and last.is_done and target != history.good:
         console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
-    is_begun = last.action == "--rollback" and not last.is_done
+    is_begun = last.action == "rollback" and not last.is_done
     OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=replaces_secrets or is_begun)
     if not is_begun:
         _check_sharing(cluster, console, history.deployed, target)
@@ -81,9 +82,9 @@ def _check_sharing(cluster: Cluster, console: Console, deployed: str, target: st
 def choose_links(cluster: Cluster, history: History) -> tuple[str, str]:
     """Return the target of a rollback, and the release for a later one."""
     last = history.last
-    if history.is_removing or (history.has_unsettled_data and last.action != "--rollback"):
+    if history.is_removing or (history.has_unsettled_data and last.action != "rollback"):
         raise DeployError("`litefs_deploy rollback` cannot run while another command is unfinished.")
-    if last.action == "--rollback" and not last.is_done:
+    if last.action == "rollback" and not last.is_done:
         target = last.target
         previous = last.previous
     elif history.late or history.others:
@@ -170,7 +171,7 @@ def _go_back(
         primary = cluster.wait_for_primary()
         way, known, may_migrate = compare(primary.task, primary, sources, currents, release.id)
     changes_data = bool(way.names) or history.has_unsettled_data
-    intent = history.plan(release.id, previous, action="--rollback", changes_data=changes_data)
+    intent = history.plan(release.id, previous, action="rollback", changes_data=changes_data)
     intent = _with_copy(intent, history.last, way, primary)
     if way.names:
         _ask(console, way, intent, new)

@@ -26,7 +26,7 @@ def start_nodes(
 ) -> None:
     """A node starts with the release that it has. If it cannot, or in an upgrade, it takes this one, and is pinned."""
     stopped = _stopped_members(cluster)
-    survivors = [each for each in cluster.machines if each.facts.generation] if cluster.is_recovering else []
+    survivors = [each for each in cluster.machines if each.facts.generation] if cluster.is_abandoning else []
     has_lost_members = bool(survivors) and (not cluster.status or not set(cluster.members) <= set(release.nodes))
 
     def start(machine: Machine) -> None:

@@ -13,10 +13,9 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.health import is_caddy_running
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import await_server, holding, primary_and_replicas
-from litefs_django.deploy.rollout.installing import names
 
 _READY_TIMEOUT = 60.0  # seconds
 _MEMBER_TIMEOUT = 120.0

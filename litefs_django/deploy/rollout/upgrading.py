@@ -8,11 +8,11 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import migrating
 from litefs_django.deploy.rollout.holding import holding, wait_for_replication
-from litefs_django.deploy.rollout.installing import names, page_arguments
+from litefs_django.deploy.rollout.installing import page_arguments
 
 _COPIES = 2  # the old release's export, and the one that the rehearsal migrates
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-from argparse import SUPPRESS
 from importlib import import_module
 from typing import Any
 
@@ -13,7 +12,7 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django.deploy.commands.arguments import DJANGO_OPTIONS, Parser, choose_action
+from litefs_django.deploy.commands.arguments import DJANGO_OPTIONS, Parser, normalize_options
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.layout import RESULT
 from litefs_django.management.base import LiteFSCommand, find_manage_py
@@ -24,29 +23,32 @@ _LOCAL_TASKS = {
     "find_pending": "review.pending",
     "visit_locally": "local.visiting",
 }
+_CHOOSES_SITE = re.compile("--(deployment|sett|setti|settin|setting|settings)(=|$)")
 
 
 class Command(LiteFSCommand):
     help = "Deploys the site with ssh. The first time, name the domain and the machines."
     suppressed_base_arguments = DJANGO_OPTIONS
 
-    def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--task", help=SUPPRESS)
-
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         return Parser(super().create_parser(prog_name, subcommand, add_help=False, **kwargs))
 
     def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
         if task is not None:
-            result = _find_task(task)(**json.load(sys.stdin))
-            self.stdout.write(f"\n{RESULT}{json.dumps(result, default=str)}")
+            self._run_task(task)
             return
+        # A deploy runs many tasks, which should not spend their time on this import.
         from litefs_django.deploy.commands import dispatch
 
+        options = normalize_options(options)
         _check_choice_of_site(options)
-        choose_action(options)  # wrong options come before a missing manage.py
         console = Console(self.stdout, self.stderr, is_interactive=interactive, verbosity=self.verbosity)
         dispatch.run(console, options, find_manage_py("litefs_deploy").parent)
+
+    def _run_task(self, name: str) -> None:
+        """Run a step of a deploy that needs the site's settings. Its arguments and its result are JSON."""
+        result = _find_task(name)(**json.load(sys.stdin))
+        self.stdout.write(f"\n{RESULT}{json.dumps(result, default=str)}")
 
 
 def _find_task(name: str) -> Any:
@@ -61,8 +63,9 @@ def _find_task(name: str) -> Any:
 
 def _check_choice_of_site(options: dict[str, Any]) -> None:
     """Refuse options that only seem to choose a site. Django accepts an abbreviated --settings, and ignores it."""
-    if misplaced := [it for it in options["manage"] or () if re.match("--(deployment|sett(i|in|ings?)?)(=|$)", it)]:
-        raise CommandError(f"Write {misplaced[0]} before `manage`, which passes all later arguments to its command.")
+    for argument in options.get("command", ()):
+        if _CHOOSES_SITE.match(argument):
+            raise CommandError(f"Write {argument} before `manage`, which passes all later arguments to its command.")
     module = options["settings"]
     if module not in (None, settings.SETTINGS_MODULE):
         raise CommandError(

@@ -1,20 +1,24 @@
-"""The command line of litefs_deploy, up to the choice of an action."""
+"""The command line of litefs_deploy, up to the choice of a subcommand."""
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
 
-from litefs_django.deploy.commands.arguments import choose_action
+from litefs_django.deploy.commands import dispatch
+from litefs_django.deploy.commands.arguments import normalize_options
+from litefs_django.deploy.commands.subcommands import SUBCOMMANDS
+from litefs_django.deploy.common.intent import Intent
 from litefs_django.management.commands.litefs_deploy import Command
 
 
 class Parsing(Command):
     def execute(self, *args: Any, **options: Any) -> Any:
-        return choose_action(options), options
+        return normalize_options(options)
 
 
 def parse(line: str, **options: Any) -> Any:
@@ -41,6 +45,7 @@ def parse(line: str, **options: Any) -> Any:
         ("--stop web2", "stop web2", {"stop": "web2"}),
         ("--restart web2", "restart web2", {"restart": "web2"}),
         ("--resync web2", "resync web2", {"resync": "web2"}),
+        ("--swap web2", "replace web2", {"swap": ["web2"]}),
         ("--remove web2 web3", "remove web2 web3", {"remove": ["web2", "web3"]}),
         ("--update", "upgrade-os", {"update": True}),
         ("--change-secret", "change-cluster-secret", {"change_secret": True}),
@@ -49,7 +54,7 @@ def parse(line: str, **options: Any) -> Any:
 )
 def test_each_flag_equals_its_subcommand(old: str, new: str, by_name: dict[str, Any]) -> None:
     assert parse(old) == parse(new) == parse("", **by_name)
-    assert parse(new)[0] in old.split()
+    assert parse(new)["subcommand"] == new.split()[0]
     common, (word, _, rest) = "--deploy status --noinput --settings=shop -v 2", new.partition(" ")
     assert parse(f"{common} {old}") == parse(f"{common} {new}") == parse(f"{word} {common} {rest}")
 
@@ -77,6 +82,20 @@ def test_bad_input(line: str, refusal: str) -> None:
         parse(line)
 
 
+def test_each_subcommand_has_a_function() -> None:
+    assert set(dispatch.FUNCTIONS) == {"deploy", *SUBCOMMANDS}
+
+
+@pytest.mark.parametrize(
+    ("word", "stored"),
+    [("deploy", ""), ("replace", "--swap"), ("abandon-lost", "--recover"), ("remove", "--remove"), ("new", "--new")],
+)
+def test_a_stored_intent_has_the_old_flag(word: str, stored: str) -> None:
+    intent = Intent(action=word, target="a", values=[], others=[], databases=[], copied_on=[])
+    assert json.loads(intent.as_json())["action"] == stored
+    assert Intent.parse(intent.as_json()) == intent
+
+
 def test_the_value_of_an_option_is_no_subcommand() -> None:
     parser = Command().create_parser("", "litefs_deploy")
     # --verbosity takes only numbers.
@@ -88,11 +107,11 @@ def test_the_value_of_an_option_is_no_subcommand() -> None:
 
 
 def test_manage_passes_abbreviations_on() -> None:
-    assert parse("manage --d staging flush --no")[1]["manage"] == ["flush", "--no"]
+    assert parse("manage --d staging flush --no")["command"] == ["flush", "--no"]
 
 
 def test_a_false_value_is_no_option() -> None:
-    assert parse("", status=True, dry_run=0)[0] == "--status"
+    assert parse("", status=True, dry_run=0)["subcommand"] == "status"
 
 
 def test_a_help_has_only_its_own_options(capsys: pytest.CaptureFixture[str]) -> None:

@@ -65,7 +65,7 @@ def test_lines_keep_their_order_and_have_local_times(monkeypatch: pytest.MonkeyP
     machine.name = "web1"
     newest_first = ({"__REALTIME_TIMESTAMP": f"{NOON}000000", "MESSAGE": text} for text in ("b\u2028c", "a"))
     output = "\n".join(json.dumps(each, ensure_ascii=False) for each in newest_first)
-    monkeypatch.setattr(logs, "deployed", lambda cluster: [machine])
+    monkeypatch.setattr(logs, "connect_to_deployed", lambda cluster: [machine])
     cluster = Mock(absent={}, each=Mock(return_value={machine: output}))
     logs.show_logs(cluster, console, None, Selection(until=NOON), follows=True)
     start = "2020-07-01 14:00:00.000+02:00 web1"

@@ -33,8 +33,9 @@ def rehearse(
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist
     console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
     cluster = Mock(running=[machine], each=lambda function, *more, **options: {machine: function(machine)})
+    cluster.wait_for_primary.return_value = machine
     options: Any = {"keeps_serving": keeps_serving, "move_seconds": move_seconds}
-    migrations = migrating.rehearse(cluster, console, machine, Mock(), **options)
+    migrations = migrating.rehearse(cluster, console, Mock(), **options)
     return (
         migrations and migrations.needs_hold,
         console.confirm.called,

@@ -25,7 +25,7 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
 from litefs_django.deploy.rollout import deploying
-from litefs_django.deploy.rollout.deploying import Rollout
+from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import claim_machines
 from tests.unit.deploy.checkout import FIRST, Checkout
@@ -242,11 +242,11 @@ def test_a_replaced_machine_returns_only_after_a_reinstallation(
 
 
 @pytest.mark.parametrize("primary", ["web1", ""])
-def test_only_a_recovery_without_a_primary_drops_members(
+def test_only_abandon_lost_without_a_primary_drops_members(
     deployed: MakeCluster, primary: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = deployed(voters=4, primary=primary)
-    cluster.is_recovering = True
+    cluster.is_abandoning = True
     assert check_machines(cluster, monkeypatch).startswith("web4 is a member") == bool(primary)
 
 
@@ -277,7 +277,7 @@ def test_a_repair_with_an_older_checkout(
     monkeypatch.setattr(deploying, "start_nodes", lambda *_, **__: setattr(cluster, "status", deployed().status))
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"), "")
+        Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())._start_nodes()
 
 
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_path: Path) -> None:
@@ -286,7 +286,7 @@ def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_pat
     machine.facts = Facts(generation=1, current="older", previous="a", last_served="a")
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
-        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"), "")
+        Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())._start_nodes()
     assert machine.task.call_args.args == ("a", "plan_way_back")
 
 

@@ -111,6 +111,7 @@ def rollout_for(found: dict[str, Any], *, is_interactive: bool) -> Any:
     output = OutputWrapper(sys.stdout)
     rollout = object.__new__(deploying.Rollout)
     vars(rollout).update(_cluster=cluster, _console=Console(output, output, is_interactive=is_interactive, verbosity=0))
+    vars(rollout).update(_shipment=Mock(backup="file:///backup"), _release=Mock(), _data=None, _had_data=True)
     return rollout
 
 
@@ -138,8 +139,9 @@ def test_questions(
 ) -> None:
     monkeypatch.setattr("builtins.input", lambda: answer)
     rollout = rollout_for(found, is_interactive=bool(answer))
+    rollout._choices = deploying.Choices(replace_secrets=has_option)
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        rollout._choose_first_data(Mock(), "file:///backup", None, had_data=True, replaces_secrets=has_option)
+        rollout._choose_first_data()
     output = capsys.readouterr().out
     assert "Restored db as it was after its last transaction at 2027-01-15 " in output
     assert "may get the ids and names of lost ones" in output
@@ -149,4 +151,4 @@ def test_only_a_witness_has_survived() -> None:
     rollout = rollout_for({"later": ["shop.0002"]}, is_interactive=False)
     rollout._current = "that of the witness"
     with pytest.raises(DeployError, match=r"lacks: shop\.0002"):
-        rollout._start(Mock(), "file:///backup")
+        rollout._start_nodes()

@@ -81,7 +81,7 @@ def test_a_dead_machine_is_one_problem_of_the_status(rules: list[Rule], monkeypa
     cluster.absent = {Machine("web2", "root@b", is_witness=len(rules) == 1): Unreachable("No route.")}
     running = Mock(**{"ask.return_value": "", "read_release.return_value.workers": [], "facts.stored": []})
     running.read_status.return_value = {"problems": [asdict(rule.problem("Down.", "web2")) for rule in rules]}
-    monkeypatch.setattr(status, "deployed", lambda cluster: [running])
+    monkeypatch.setattr(status, "connect_to_deployed", lambda cluster: [running])
     monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_: ([], []))
     assert status.show_status(cluster, console, is_brief=True) == 1
     assert console.note.call_args.args[0].count("\n- ") == 1

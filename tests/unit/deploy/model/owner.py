@@ -17,8 +17,8 @@ from typing import IO, Any
 import pytest
 
 from litefs_django._litefs.system import waiting
-from litefs_django.deploy.commands import dispatch
-from litefs_django.deploy.commands.arguments import choose_action
+from litefs_django.deploy.commands import dispatch, interruption, shipping
+from litefs_django.deploy.commands.arguments import normalize_options
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.console import Console
@@ -59,7 +59,7 @@ class _AtOnce:
 
 @cache
 def _parse(*arguments: str) -> dict[str, Any]:
-    return vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments))
+    return normalize_options(vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments)))
 
 
 class Owner:
@@ -70,6 +70,7 @@ class Owner:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self._directory = directory
         self._lines: list[str] = []
+        self._code = ""  # the version that the last deploy has shipped
         self._count = itertools.count()
         clock = SimpleNamespace(monotonic=itertools.count(0, 4).__next__, sleep=lambda _: None, time=lambda: 0)
         for name, module in list(sys.modules.items()):
@@ -79,6 +80,7 @@ class Owner:
                         monkeypatch.setattr(module, attribute, value)
         monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
+        monkeypatch.setattr(shipping, "_check", lambda site, stack, **options: self._check(site, stack, self._code))
         monkeypatch.setattr(cluster, "wait", lambda futures: None)
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
         monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
@@ -122,7 +124,7 @@ class Owner:
             self._lines.append(str(error))
         except Vanished:
             code = 130
-            self._lines.append(dispatch._describe_interruption(deployment._console))
+            self._lines.append(interruption.describe_interruption(deployment.console))
         world.unlock()
         world.is_told_to_repeat = code == 130 and "Run the command again" in self._lines[-1]
         return code, "\n".join(self._lines)
@@ -131,11 +133,15 @@ class Owner:
         if word in MIGRATIONS:
             if not self.world.is_unsettled:
                 self.world.undone.clear()
-            deployment._check = lambda stack, **options: self._check(deployment, stack, word)
+            self._code = word
         options = _parse(*values) if word in MIGRATIONS else _parse(word, *values)
         if word == "download":
-            options = options | {word: self._directory / str(next(self._count))}
-        return dispatch._dispatch(choose_action(options), deployment, deployment._console, options, self._directory)
+            options = options | {"path": self._directory / str(next(self._count))}
+        try:
+            dispatch.FUNCTIONS[options["subcommand"]](deployment, **options)
+        except SystemExit as ended:
+            return int(ended.code or 0)
+        return 0
 
     def _deployment(self) -> Deployment:
         def save(file: _SettingsFile) -> None:
@@ -145,8 +151,8 @@ class Owner:
         console = Console(output, output, is_interactive=False, verbosity=0)  # type: ignore[arg-type]
         deployment = object.__new__(Deployment)
         settings = file.load()[0]
-        vars(deployment).update(_console=console, _temporary=self._directory, _file=file, _settings=settings)
-        vars(deployment).update(_checkout=None, _is_saved=True, _is_new_site=False, replace_settings=save)
+        vars(deployment).update(console=console, temporary=self._directory, file=file)
+        vars(deployment).update(checkout=None, is_saved=True, is_new_site=False, replace_settings=save)
         deployment.cluster = cluster.Cluster(settings, console)
         return deployment
 
@@ -155,8 +161,8 @@ class Owner:
         preflight.check_machines(deployment.cluster)
         site = SimpleNamespace(extras=[], has_database_cache=False, node_settings={})
         builder = SimpleNamespace(site=site, write=lambda *arguments: pack(code, self.world.checkout))
-        deployment._loaded = SimpleNamespace(values={"LITEFS": {}})
-        dns = DnsSetup(deployment.cluster, deployment._console, Path())
+        deployment.loaded = SimpleNamespace(values={"LITEFS": {}})
+        dns = DnsSetup(deployment.cluster, deployment.console, Path())
 
         def find_pending(applied: dict[str, list[list[str]]]) -> object:
             (in_database,) = applied.values()
@@ -167,6 +173,7 @@ class Owner:
             find_pending=find_pending,
             builder=builder,
             deployed=None,
+            deployed_release=None,
             refusals=Refusals(),
             dns=dns,
             report=lambda shows_all: None,

@@ -152,7 +152,7 @@ def test_sigterm_interrupts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert signal.getsignal(signal.SIGTERM) != before
         signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr(dispatch, "_run", terminate)
+    monkeypatch.setattr(dispatch, "choose_deployment", terminate)
     monkeypatch.setattr(litefs_deploy, "find_manage_py", Path)
     with pytest.raises(CommandError, match="Interrupted") as caught:
         call_command("litefs_deploy")
