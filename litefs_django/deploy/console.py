@@ -1,4 +1,4 @@
-"""The steps of a deploy and their times, warnings, and questions."""
+"""The terminal of a deploy: steps with their times, warnings, and questions."""
 
 from __future__ import annotations
 
@@ -13,23 +13,21 @@ from litefs_django.deploy.errors import DeployError
 
 
 class Console:
-    """The command's output and input. `note` is thread-safe.
-
-    `may_repeat` is False once the same command would begin a new operation.
-    """
+    """The command's output and input. `note` is thread-safe. Unless `is_interactive`, the user has passed --noinput."""
 
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
-        self.may_repeat = True
+        self.may_repeat = True  # for the advice after Ctrl-C; False once the command's operation is done
         self.verbosity = verbosity
         self._stdout = stdout
         self._stderr = stderr
-        self._is_line_open = False
+        self._is_line_open = False  # True while the line of a step or a question lacks its end
         self._warnings: set[str] = set()
         self._lock = threading.Lock()
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
+        """Print the title, and after the block its time."""
         began = time.monotonic()
         if self.verbosity:
             self._write(f"{title}...", is_line_open=True)
@@ -59,36 +57,27 @@ class Console:
             self._write(f"Warning: {text}")
 
     def choose(self, words: Collection[str]) -> str:
-        """Return the word that the user types. There is no default."""
+        """Ask until the user types one of these words, and return it."""
         while True:
-            self._write(f"Type {' or '.join(words)}: ", is_line_open=True)
             try:
-                answer = input().strip().lower()
+                answer = self._read_answer(f"Type {' or '.join(words)}: ")
             except EOFError:
                 raise DeployError("Canceled.") from None
-            finally:
-                self._is_line_open = False
             if answer in words:
                 return answer
 
     def ask(self, question: str) -> bool:
         """Return the user's answer. Raise DeployError without a terminal."""
-        self._write(f"{question}? [y/N] ", is_line_open=True)
         try:
-            return input().strip().lower() in ("y", "yes")
+            return self._read_answer(f"{question}? [y/N] ") in ("y", "yes")
         except EOFError:
             raise DeployError("There is no terminal for this question. Add --noinput.") from None
-        finally:
-            self._is_line_open = False
 
     def agrees(self, question: str) -> bool:
-        """Return True only if the user has answered yes."""
-        if not self.is_interactive:
-            return False
+        """Like `ask`, but return False with --noinput or without a terminal."""
         try:
-            return self.ask(question)
+            return self.is_interactive and self.ask(question)
         except DeployError:
-            # There is no terminal.
             return False
 
     def confirm(self, question: str) -> None:
@@ -102,7 +91,15 @@ class Console:
             raise DeployError(problem)
         self.confirm(f"{problem}\n{question}")
 
+    def _read_answer(self, prompt: str) -> str:
+        self._write(prompt, is_line_open=True)
+        try:
+            return input().strip().lower()
+        finally:
+            self._is_line_open = False
+
     def _write(self, text: str, *, is_line_open: bool = False, continues: bool = False) -> None:
+        """Print a line. Unless the text `continues` the open line, end that one first."""
         with self._lock:
             start = "\n" if self._is_line_open and not continues else ""
             self._stdout.write(f"{start}{text}", ending="" if is_line_open else "\n")

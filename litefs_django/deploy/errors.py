@@ -1,3 +1,5 @@
+"""The errors of litefs_deploy and litefs_local. The commands print their messages without a traceback."""
+
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -43,13 +45,15 @@ class Refusals:
 
     def __init__(self) -> None:
         self._texts: list[str] = []
-        self.preface = ""
+        self.preface = ""  # a paragraph before the reasons
 
     def __bool__(self) -> bool:
         return bool(self._texts)
 
     def __str__(self) -> str:
-        return "\n\n".join(filter(None, [self.preface, *dict.fromkeys(self._texts)]))
+        # Several checks may find the same reason.
+        paragraphs = [self.preface, *dict.fromkeys(self._texts)]
+        return "\n\n".join(filter(None, paragraphs))
 
     def add(self, *texts: str) -> None:
         self._texts += texts

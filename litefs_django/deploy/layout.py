@@ -1,4 +1,7 @@
-"""Names on the machines. machine.sh and the templates use the same ones, and so does each machine format since 3."""
+"""The paths, ports and other names on the machines.
+
+machine.sh and the templates use the same ones, and so does each machine format since 3.
+"""
 
 from __future__ import annotations
 
@@ -61,11 +64,11 @@ DNS_BRIEFING = RUN / "dns_briefing.json"
 
 LOCK_TOKEN = Path("/run/litefs-deploy/token")  # exists while a command has the lock
 MIGRATED = Path("/run/litefs-deploy/migrated")  # a generation whose migrations this replica had in the trial
-HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
-HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")
+HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")  # stops WORKERS
+HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")  # stops the server, so requests wait
 HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # the read-only server's source: mount, copy or none
 HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # makes /litefs/serving respond with 503
-BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")
+BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")  # adds --bootstrap to litefs_run
 
 
 def offline_variables(directory: Path) -> dict[str, str]:

@@ -13,8 +13,12 @@ from litefs_django.deploy.rollout.holding import await_servers
 
 
 def change(cluster: Cluster, console: Console) -> None:
-    """Store the secret on all machines before any uses it, so that an interrupted run can resume."""
-    begun = next((each.facts.next_secret for each in cluster.machines if each.facts.next_secret), None)
+    """Change the secret, and restart all nodes.
+
+    All machines store it before any uses it, so that an interrupted run can resume.
+    """
+    # The secret of an interrupted run, which some machines may use already.
+    begun = next((node.facts.next_secret for node in cluster.machines if node.facts.next_secret), None)
     has_majority = cluster.has_majority(cluster.machines)
     if begun is None:
         if not has_majority:

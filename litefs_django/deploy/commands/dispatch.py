@@ -21,6 +21,7 @@ from litefs_django.deploy.commands import (
     download,
     getting_secrets,
     logs,
+    managing,
     nodes,
     removing,
     replacing,
@@ -98,7 +99,7 @@ def _logs(site: Deployment, *, node: str | None, **options: Any) -> None:
 
 
 def _manage(site: Deployment, *, command: list[str], node: str | None, **options: Any) -> None:
-    _exit_on_failure(status.manage(site.cluster, command, node))
+    _exit_on_failure(managing.manage(site.cluster, command, node))
 
 
 def _rollback(site: Deployment, *, dry_run: bool, replace_secrets: bool, **options: Any) -> None:

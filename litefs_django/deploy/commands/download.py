@@ -23,7 +23,7 @@ from litefs_django.deploy.packing.requirements import find_requirements
 
 
 def download(cluster: Cluster, console: Console, target: Path) -> None:
-    """Create the directory `target`, once all has arrived."""
+    """Download all data into the new directory `target`, which appears only once all has arrived."""
     if os.path.lexists(target):
         raise DeployError(f"`litefs_deploy download {target}`: this path already exists. Name a new directory.")
     if not target.absolute().parent.is_dir():
@@ -51,8 +51,9 @@ def download_for_development(cluster: Cluster, console: Console, project: Path) 
         _replace_databases(console, files, names, mark)
         _merge(console, files / "media", uploads, mark)
         # Only the directories that this computer names: the site's user can put anything beside them.
-        for each in (*cluster.deploy.directories, *cluster.deploy.shared_directories):
-            _merge(console, files / "directories" / os.path.relpath(project / each, root), project / each, mark)
+        for directory in (*cluster.deploy.directories, *cluster.deploy.shared_directories):
+            target = project / directory
+            _merge(console, files / "directories" / os.path.relpath(target, root), target, mark)
 
 
 def _replace_databases(console: Console, files: Path, names: Mapping[str, str], mark: str) -> None:
@@ -69,6 +70,7 @@ def _replace_databases(console: Console, files: Path, names: Mapping[str, str], 
 
 
 def _merge(console: Console, source: Path, target: Path | None, mark: str) -> None:
+    """Move the files below `source` into `target`. A different file of the same name gets `mark` in its name."""
     paths = [path for path in source.rglob("*") if path.is_file()]
     if not paths:
         return
@@ -87,8 +89,8 @@ def _merge(console: Console, source: Path, target: Path | None, mark: str) -> No
 
 
 def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, str]:
-    """Return the file name of each alias."""
-    machine = cluster.primary or next((each for each in cluster.running if not each.is_witness), None)
+    """Download all data into `directory`. Return the file name of each database, by alias."""
+    machine = cluster.primary or next((node for node in cluster.running if not node.is_witness), None)
     if machine is None:
         raise DeployError(
             "`litefs_deploy download` needs a running node with data. Start one with `litefs_deploy restart NODE`."
@@ -112,30 +114,37 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
 
 
 def _extract(archive: IO[bytes], directory: Path) -> list[Path]:
-    """Write only plain files below `directory`: the site's user has made the archive. Return the renamed ones."""
+    """Extract the archive, and return the files that needed another name.
+
+    The site's user has made the archive, so this writes only plain files, and only below `directory`.
+    """
     renamed: list[Path] = []
     archive.seek(0)
     try:
         with tarfile.open(fileobj=archive, mode="r|") as tar:
             for entry in tar:
                 path = PurePosixPath(entry.name)
-                if entry.isfile() and not path.is_absolute() and ".." not in path.parts:
-                    target = directory / path
-                    content = tar.extractfile(entry)
-                    assert content is not None
-                    target.parent.mkdir(parents=True, exist_ok=True)
-                    if os.path.lexists(target):
-                        target = target.with_stem(f"{target.stem}.duplicate-{len(renamed) + 1}")
-                        renamed.append(target)
-                    with target.open("xb") as file:
-                        shutil.copyfileobj(content, file)
+                if not entry.isfile() or path.is_absolute() or ".." in path.parts:
+                    continue
+                target = directory / path
+                content = tar.extractfile(entry)
+                assert content is not None
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if os.path.lexists(target):  # this computer ignores the case of names
+                    target = target.with_stem(f"{target.stem}.duplicate-{len(renamed) + 1}")
+                    renamed.append(target)
+                with target.open("xb") as file:
+                    shutil.copyfileobj(content, file)
     except tarfile.TarError as error:
         raise DeployError(f"The download is incomplete ({error}). Run the command again.") from error
     return renamed
 
 
 def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) -> Path | None:
-    """Move a file. Return the new name of a different one that was there, with its files of these `suffixes`."""
+    """Move a file to `target`. Return the new name of a different file that was there, which includes `mark`.
+
+    For a database, `suffixes` are those of its journals. It is always kept, together with them.
+    """
     kept = None
     target.parent.mkdir(parents=True, exist_ok=True)
     if os.path.lexists(target) and (suffixes or not filecmp.cmp(source, target, shallow=False)):

@@ -1,13 +1,17 @@
-"""The plans that --dry-run prints, as lines. It takes no lock, and without one a machine refuses each change."""
+"""The plans that --dry-run prints. Each `plan_` function yields the lines of one.
+
+A dry run takes no lock, and without one a machine refuses each change.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from litefs_django._litefs.system.json_records import from_json
 from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
@@ -17,7 +21,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import read_settings
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import migrating, rollback, switching, upgrading
+from litefs_django.deploy.rollout import migrating, rollback, switching, upgrading, way_back
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, read_stored
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
@@ -37,6 +41,7 @@ def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None
 def plan_deploy(
     cluster: Cluster, release: Release, lease_ttl: str, find_pending: Callable[..., Any], *, keeps_serving: bool
 ) -> Iterator[str]:
+    """Yield the plan of a later deploy. `find_pending` compares the release with the applied migrations."""
     yield _describe_switch(release, History(cluster).deployed)
     stops_all = upgrading.must_stop_all(cluster)
     state = None
@@ -52,7 +57,7 @@ def plan_deploy(
         if stops_all:
             yield "The deploy first tries the release on a copy of the database, while the site serves."
         elif found["names"]:
-            yield from _describe_migrating(cluster, found, keeps_serving=keeps_serving)
+            yield from _describe_migrating(cluster, from_json(migrating.Rehearsal, found), keeps_serving=keeps_serving)
         else:
             yield _NO_WAIT
         if found["has_later_migrations"]:
@@ -70,31 +75,32 @@ def _describe_switch(release: Release, deployed: str) -> str:
     return f"Release: {release.id}, in place of {deployed}."
 
 
-def _describe_migrating(cluster: Cluster, found: Mapping[str, Any], *, keeps_serving: bool) -> Iterator[str]:
-    if migrating.needs_hold({**found, "lock": 0}, keeps_serving=keeps_serving):
+def _describe_migrating(cluster: Cluster, found: migrating.Rehearsal, *, keeps_serving: bool) -> Iterator[str]:
+    # Nothing is measured yet, so the lock counts as short.
+    if found.needs_hold(keeps_serving=keeps_serving):
         yield _describe_hold(cluster)
     elif keeps_serving:
         yield "Writes: continue, except while a migration locks the database."
     else:
         yield f"Writes: continue, unless the rehearsal finds a lock of {migrating.SHORT_LOCK:g} s or more."
     yield "The deploy first tries the migrations on a copy. Only that shows whether they work, and how long they take."
-    if found["obstacles"]:
-        yield f"Warning: a rollback will not be possible: {'; '.join(found['obstacles'])}."
+    if found.obstacles:
+        yield f"Warning: a rollback will not be possible: {'; '.join(found.obstacles)}."
 
 
 def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
     history = History(cluster)
     primary = cluster.primary
-    target, _ = rollback.choose_links(cluster, history)
+    target = rollback.choose_links(cluster, history).target
     release, _ = fetch_stored(cluster, target, directory, cluster.deploy.machines)
     yield _describe_switch(release, history.deployed)
     yield from OldSecrets.find(cluster, history.deployed, target).describe()
-    sources = rollback.find_sources(cluster, history, {target, release.id})
+    sources = way_back.find_sources(cluster, history, {target, release.id})
     if primary is None or not {target, *sources} <= set(primary.facts.releases):
         yield "Migrations and writes: unknown until the rollback has a primary with both releases."
     else:
         currents = [machine.facts.current for machine in cluster.data_nodes]
-        way, _, may_migrate = rollback.compare(primary.ask_task, primary, sources, currents, target)
+        way, _, may_migrate = way_back.compare(primary.ask_task, primary, sources, currents, target)
         yield f"Migrations to unapply: {', '.join(way.names) or 'none'}."
         if way.kept:
             yield way.describe_kept()
@@ -107,7 +113,7 @@ def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
 
 def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterator[str]:
     def describe_release(id: str, nodes: list[str] | None = None) -> Iterator[str]:
-        release = fetch_stored(cluster, id, directory, nodes)[0]
+        release, _ = fetch_stored(cluster, id, directory, nodes)
         yield f"Release: {release.id}."
         yield from OldSecrets.find(cluster, restore.current, id).describe()
         yield from _describe_restarts(cluster, release, _lease_ttl(find_stored(cluster, id), id), cluster.running)
@@ -140,7 +146,7 @@ def _describe_hold(cluster: Cluster) -> str:
 
 
 def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: list[Machine]) -> Iterator[str]:
-    """`up` are the machines whose nodes will run."""
+    """Yield which nodes start and restart. `up` are the machines whose nodes will run."""
     stopped = [machine for machine in up if machine not in cluster.running]
     if stopped:
         yield f"Node starts: {names(stopped)}."
@@ -152,10 +158,10 @@ def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: l
 
 
 def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up: list[Machine]) -> str:
-    running_ttls = {_lease_ttl(each, each.facts.started) for each in changed}
+    running_ttls = {_lease_ttl(machine, machine.facts.started) for machine in changed}
     if lease_ttl and running_ttls - {"", lease_ttl}:
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
-    if all(switching.can_restart(cluster, up, each) for each in changed):
+    if all(switching.can_restart(cluster, up, machine) for machine in changed):
         pause = " Writes pause when the primary restarts." if cluster.primary in changed else ""
         return f"{names(changed)}, one by one.{pause}"
     return "postponed, because the cluster would lose its majority."
@@ -166,8 +172,9 @@ def _lease_ttl(machine: Machine, release: str) -> str:
 
 
 def _read_state(primary: Machine) -> Any:
+    """Return the applied migrations, the time zone, and whether the site has a backup."""
     current = primary.facts.current
-    if not primary.facts.is_older(current, 11):
+    if not primary.facts.is_older(current, machine_format=11):
         return primary.ask_task(current, "read_state")
     # Machine format 10 and older lack that task. A release that has served has applied all its migrations, and the
     # restore itself notices a missing backup.

@@ -1,4 +1,4 @@
-"""Tells the owner if visitors cannot save after a command has stopped halfway."""
+"""Handles a command that stops halfway: tells the owner whether visitors can save, and how to continue."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ class Terminated(KeyboardInterrupt):
 
 @contextmanager
 def interrupting_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM raise Terminated in the block, so that the command ends as after Ctrl-C."""
+
     def interrupt(*arguments: object) -> None:
         raise Terminated
 
@@ -44,11 +46,12 @@ def describe_interruption(console: Console) -> str:
 
 
 def is_lost_connection(error: BaseException | None) -> bool:
+    """Return True if this error or one of its causes is Unreachable."""
     return error is not None and (isinstance(error, Unreachable) or is_lost_connection(error.__cause__))
 
 
 def report_outage(cluster: Cluster, console: Console) -> None:
-    """Look at the machines again. Call this after the end of the locks, which also ends a hold."""
+    """Ask the machines again, and say if visitors cannot save. Call this after unlocking, which ends a hold."""
     if cluster.newest is None:
         return
     fresh = Cluster(cluster.deploy, console)
@@ -65,7 +68,7 @@ def report_outage(cluster: Cluster, console: Console) -> None:
 
 
 def _find_outage(cluster: Cluster) -> str:
-    """Return a sentence, or "" if visitors can save. Raise DeployError if that is unknown."""
+    """Return why visitors cannot save, or "" if they can. Raise DeployError if that is unknown."""
     cluster.connect()
     cluster.read_status()
     primary = cluster.primary
@@ -90,6 +93,6 @@ def _find_outage(cluster: Cluster) -> str:
 def _next_steps(cluster: Cluster) -> str:
     if unfinished := cluster.unfinished:
         return f"{unfinished.message} {unfinished.hint}\n{_STATUS}"
-    stopped = [each.name for each in cluster.machines if each.facts.generation and each.facts.service != "active"]
+    stopped = [node.name for node in cluster.machines if node.facts.generation and node.facts.service != "active"]
     starts = [f"To start {name}, run: manage.py litefs_deploy restart {name}" for name in stopped]
     return "\n".join([*starts, _STATUS])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import subprocess
 import time
@@ -13,11 +14,10 @@ from typing import NamedTuple
 from django.core.management.base import CommandError
 
 from litefs_django.db.moments import format_exactly, format_moment, parse_moment
-from litefs_django.deploy.commands.status import chosen
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.machines.preflight import connect_to_deployed
+from litefs_django.deploy.machines.preflight import connect_to_deployed, find_deployed
 
 _DEFAULT_LINES = 100
 _MAX_LINES = 10**9  # journalctl reads an int of C
@@ -37,7 +37,7 @@ class Selection:
     @classmethod
     def parse(cls, since: str | None, until: str | None, lines: str | None) -> Selection:
         """Return the selection that the options describe. Raise CommandError."""
-        start = None if since is None else _parse_time(since, "--since") // 1
+        start = None if since is None else math.floor(_parse_time(since, "--since"))
         end = None if until is None else _parse_time(until, "--until")
         if start is not None and end is not None and start > end:
             raise CommandError(f"--since ({format_moment(start)}) is after --until ({format_moment(end)}). Swap them.")
@@ -54,11 +54,13 @@ class Selection:
         if self.since is not None:
             arguments.append(f"--since=@{self.since:.0f}")
         if self.until is not None:
+            # Include the whole millisecond. The journal counts microseconds.
             arguments.append(f"--until=@{self.until:.3f}999")
         return arguments if self.lines is None else [*arguments, f"--lines={self.lines}"]
 
 
 def _parse_time(text: str, option: str) -> float:
+    """Return the Unix time of a moment, a date or an age. It is at least 1."""
     if age := _AGE.fullmatch(text.strip()):
         return max(time.time() - int(age[1]) * _SECONDS[age[2]], 1.0)
     if re.fullmatch(r"\d{4}-\d\d-\d\d", text, re.ASCII):
@@ -84,7 +86,7 @@ def show_logs(cluster: Cluster, console: Console, node: str | None, selection: S
     """Print the lines of all machines in the order of their times. If it `follows`, continue until Ctrl-C."""
     machines = connect_to_deployed(cluster)
     if node is not None:
-        machines = [chosen(cluster, machines, node)]
+        machines = [find_deployed(cluster, machines, node)]
     if not node:
         for error in cluster.absent.values():
             console.note(str(error))

@@ -30,10 +30,13 @@ def restart(cluster: Cluster, console: Console, name: str) -> None:
 
 
 def resync(cluster: Cluster, console: Console, name: str) -> None:
-    """Move the node's data aside, once another node is the primary, and so has every acknowledged write."""
+    """Move the node's data aside, so that it copies the primary's.
+
+    Another node must be the primary first: only then does it have every acknowledged write.
+    """
     machine = cluster.find(name)
-    others = [each for each in cluster.running if each is not machine]
-    sources = [each for each in others if not each.is_witness]
+    others = [other for other in cluster.running if other is not machine]
+    sources = [other for other in others if not other.is_witness]
     if not sources or not cluster.has_majority(others):
         raise DeployError(
             f"A resync needs a majority without {name}, including a node with data. Start the other nodes first."
@@ -56,25 +59,28 @@ def resync(cluster: Cluster, console: Console, name: str) -> None:
 
 
 def _start(cluster: Cluster, console: Console, machine: Machine) -> None:
+    """Start or restart the node, and wait until it serves, if it can have a majority."""
     newest = (cluster.newest or machine).facts
     with console.step(f"Starting {machine.name}"):
         needs_only_switch = machine.facts.current == newest.current and machine.facts.generation < newest.generation
+        # With an older generation, the node would count as outdated, although it has the newest release.
         if needs_only_switch and not cluster.unfinished:
             machine.change("switch_and_end_hold", newest.current, newest.previous, str(newest.generation))
         machine.change("restart")
         if not cluster.has_majority({*cluster.running, machine}):
             console.note(f"{machine.name} waits until a majority of the nodes runs.")
             return
-        cluster.wait_until_healthy([])
+        cluster.require_primary()
         machine.read_facts()
         await_servers(cluster, console, [machine])
         cluster.wait_until_healthy([machine])
 
 
 def _confirm_outage(cluster: Cluster, console: Console, machine: Machine) -> None:
-    others = [each for each in cluster.running if each is not machine]
+    """Ask if the site cannot save without this node. Otherwise, wait until the others are in sync."""
+    others = [other for other in cluster.running if other is not machine]
     if machine in cluster.running and cluster.primary is not None:
-        if not cluster.has_majority(others) or all(each.is_witness for each in others):
+        if not cluster.has_majority(others) or all(other.is_witness for other in others):
             console.confirm(f"Without {machine.name}, the site cannot save anything. Continue")
         else:
             cluster.wait_until_healthy(others)

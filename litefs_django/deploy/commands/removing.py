@@ -239,7 +239,7 @@ class _Removal:
         """Install the deployed release without the machines."""
         cluster = self._cluster
         remaining = self._remaining.machines
-        cluster.forget(self._remaining)
+        cluster.restrict_to(self._remaining)
         with self._console.step("Checking the remaining machines"):
             preflight.check_machines(cluster)
         installing.claim_machines(cluster, installing.cluster_secrets(cluster), set(self._nodes) - set(remaining))

@@ -9,7 +9,7 @@ from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.old_flags import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.machines import preflight
+from litefs_django.deploy.machines import health, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import RELEASES
 from litefs_django.deploy.packing.release import Release
@@ -101,7 +101,7 @@ def _use_deployed_domains(cluster: Cluster, release: Release) -> None:
     """Continue with the deployed domains and DNS provider. The checkout may have others, which are not deployed."""
     has_dns = any(machine.facts.has_dns for machine in cluster.machines)
     dns = cluster.deploy.dns if has_dns else None
-    cluster.forget(replace(cluster.deploy, domains=[release.domain, *release.other_domains], dns=dns))
+    cluster.restrict_to(replace(cluster.deploy, domains=health.domains_of(release), dns=dns))
 
 
 def check_deploy(cluster: Cluster, console: Console, *, is_dry_run: bool = False) -> None:

@@ -25,7 +25,7 @@ from litefs_django.deploy.rollout.switching import Switch
 
 
 class Restore:
-    """Only `run` changes the machines. `typed` is the moment as the owner has written it.
+    """A restore to the moment that the owner has `typed`. Only `run` changes the machines.
 
     `options` choose the deployment in the command that undoes the restore.
     """
@@ -47,7 +47,9 @@ class Restore:
         self.current = cluster.newest.facts.current
         self._previous = cluster.newest.facts.previous
         is_same = last.action == "restore" and typed in (*last.values, last.moment)
+        # A finished restore is continued only for machines that have missed it.
         continues = is_same and (not last.is_done or bool(history.late))
+        # Importing again would lose the writes since the switch.
         self.needs_only_switch = continues and (history.is_switched or not last.changes_data)
         if continues:
             self.moment = last.moment
@@ -64,9 +66,11 @@ class Restore:
         return self._earlier if installing.can_run(self._cluster, self._earlier, nodes) else ""
 
     def run(self, *, replaces_secrets: bool = False) -> None:
+        """Replace the data, unless an earlier run has, and bring all machines to the release that fits it."""
         cluster = self._cluster
         is_continued = self.needs_only_switch
-        release, switch = self._switch_again() if is_continued else self._replace_data(replaces_secrets)
+        switch = self._switch_again() if is_continued else self._replace_data(replaces_secrets=replaces_secrets)
+        release = switch.release
         if release.shares_uploads:  # the data may be from before their move
             UploadMove(cluster, self._console, release).finish(is_restored=not is_continued)
         switch.complete(cluster.running)
@@ -80,7 +84,8 @@ class Restore:
         switch.begin()
         return switch
 
-    def _switch_again(self) -> tuple[Release, Switch]:
+    def _switch_again(self) -> Switch:
+        """Repeat only the switch of the last restore."""
         self._console.note(f"The data was already restored to {self.last.moment}. Later writes are kept.")
         release = self._install(self.last.target, nodes=self._cluster.deploy.machines)
         last = self.last
@@ -94,9 +99,10 @@ class Restore:
         )
         switch.one_by_one()
         self._print_undo()
-        return release, switch
+        return switch
 
-    def _replace_data(self, replaces_secrets: bool) -> tuple[Release, Switch]:
+    def _replace_data(self, *, replaces_secrets: bool) -> Switch:
+        """Restore copies from the backup, choose the release for them, ask the owner, and import them."""
         console = self._console
         primary = self.primary
         release = self._install(self.current)
@@ -106,12 +112,7 @@ class Restore:
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
         exact = found["moment"]
-        if self.last.action == "restore" and self.last.is_done and exact == self.last.moment:
-            problem = (
-                f"The data was already restored to {exact}. Another restore undoes the writes since then, so it needs "
-                "your confirmation in a terminal."
-            )
-            console.insist(problem, "Restore again")
+        self._confirm_repetition(exact)
         console.note("\n".join(found["lines"]))
         previous = self._previous
         if not fits:
@@ -119,11 +120,9 @@ class Restore:
             release, previous = self._choose_for_older_data(current)
             if found.get("can_try"):  # machine format 10 has no such task
                 self._try_migrations(current, will_apply=release is current)
-        console.note(IN_THE_DATA)
-        is_begun = self.last.action == "restore" and not self.last.is_done and self.last.target == release.id
-        secrets = OldSecrets.find(self._cluster, self.current, release.id)
-        secrets.confirm(console, has_consent=replaces_secrets or is_begun)
-        console.confirm(f"Replace the site's data, and keep the present data on {primary.name}")
+        self._confirm(release, replaces_secrets=replaces_secrets)
+
+        # After an attempt that has left the primary pinned, only its moment is from before the first import.
         may_be_half_restored = self._history.has_unsettled_data and primary.facts.is_pinned
         keeps_undo = self.last.action == "restore" and may_be_half_restored
         switch = self._begin(
@@ -145,7 +144,22 @@ class Restore:
             console.note(change_data(self._cluster, console, self._history, primary, call, before_import))
             self._print_undo()  # now, because the site may fail with the restored data
             switch.verify()
-        return release, switch
+        return switch
+
+    def _confirm_repetition(self, moment: str) -> None:
+        if self.last.action == "restore" and self.last.is_done and moment == self.last.moment:
+            problem = (
+                f"The data was already restored to {moment}. Another restore undoes the writes since then, so it needs "
+                "your confirmation in a terminal."
+            )
+            self._console.insist(problem, "Restore again")
+
+    def _confirm(self, release: Release, *, replaces_secrets: bool) -> None:
+        self._console.note(IN_THE_DATA)
+        is_begun = self.last.action == "restore" and not self.last.is_done and self.last.target == release.id
+        secrets = OldSecrets.find(self._cluster, self.current, release.id)
+        secrets.confirm(self._console, has_consent=replaces_secrets or is_begun)
+        self._console.confirm(f"Replace the site's data, and keep the present data on {self.primary.name}")
 
     def _try_migrations(self, current: Release, *, will_apply: bool) -> None:
         """Raise DeployError if the site could not start with the restored data."""
@@ -167,7 +181,10 @@ class Restore:
             console.note(f"Warning: {sentence}")
 
     def _record_undo(self) -> None:
-        """A restore can select only whole seconds, so the import must begin in a later second than the last write."""
+        """Store the moment for the undo, and wait until its second has ended.
+
+        A restore can select only whole seconds, so the import must begin in a later second than the last write.
+        """
         intent = self._cluster.intent
         assert intent is not None
         self._cluster.store_intent(replace(intent, undo_second=int(self.primary.ask("pass_second"))))
@@ -191,7 +208,7 @@ class Restore:
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
-    if not machine.facts.is_older(release, 11):
+    if not machine.facts.is_older(release, machine_format=11):
         return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
     # Machine format 10 lacks that task. The check has the same exit code for any error, so the first command
     # rules those out.

@@ -13,6 +13,7 @@ _COPIES = 4  # litefs_shrink's, and the reader's
 
 
 def shrink(cluster: Cluster, console: Console, alias: str) -> None:
+    """Shrink the database with this alias on the primary, while writes wait."""
     cluster.require_all("`litefs_deploy shrink`")
     primary = cluster.require_primary()
     servers = cluster.data_nodes

@@ -26,8 +26,7 @@ def describe_undo(primary: Machine, intent: Intent, options: Sequence[str]) -> s
     try:
         found = primary.ask_task(intent.target, "check_undo", **arguments)
     except DeployError as error:  # also for machine format 10, which lacks the task
-        reason = str(error).splitlines()[-1]
-        return f"Warning: the undo of this restore was not checked ({reason}). {copies} Or try: {command}"
+        return f"Warning: the undo of this restore was not checked. {copies} Or try: {command}\n{error}"
     if found["error"]:
         return (
             f"Warning: the backup cannot undo this restore now: {found['error']} {copies} If the backup catches up, "

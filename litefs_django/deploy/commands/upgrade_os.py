@@ -17,28 +17,35 @@ _BOOT_TIMEOUT = 600.0  # seconds
 
 
 def update(cluster: Cluster, console: Console) -> None:
-    """A machine is skipped if it has no updates, and has booted since its last one. So the command can continue."""
+    """Update and reboot the machines, the primary last.
+
+    A machine is skipped if it has no updates, and has booted since its last one. So an interrupted run can resume.
+    """
     cluster.require_all("`litefs_deploy upgrade-os`")
     with console.step("Looking for updates"):
         found = cluster.each(lambda machine: machine.change("needs_update"))
     machines = [machine for machine in cluster.running if found[machine]]
     if machines:
-        if len(cluster.data_nodes) == 1:
-            console.confirm("The site is down while its machine reboots. Continue")
-        elif not all(cluster.has_majority(set(cluster.machines) - {machine}) for machine in machines):
-            console.confirm("Too few nodes vote, so the site cannot save anything while one reboots. Continue")
-        elif not _can_take_out(cluster):
-            console.confirm(
-                'Without "DNS" or "BALANCER" in LITEFS_DEPLOY, visitors who use a machine fail while it reboots. '
-                "Continue"
-            )
+        _confirm_outage(cluster, console, machines)
     for machine in machines:
         _update(cluster, console, machine)
     console.note(f"Updated and rebooted: {names(machines)}." if machines else "The machines have all updates.")
     console.note("For new versions of the site's Python packages, deploy with --update-requirements.")
 
 
+def _confirm_outage(cluster: Cluster, console: Console, machines: list[Machine]) -> None:
+    if len(cluster.data_nodes) == 1:
+        console.confirm("The site is down while its machine reboots. Continue")
+    elif not all(cluster.has_majority(set(cluster.machines) - {machine}) for machine in machines):
+        console.confirm("Too few nodes vote, so the site cannot save anything while one reboots. Continue")
+    elif not _can_take_out(cluster):
+        console.confirm(
+            'Without "DNS" or "BALANCER" in LITEFS_DEPLOY, visitors who use a machine fail while it reboots. Continue'
+        )
+
+
 def _can_take_out(cluster: Cluster) -> bool:
+    """Return True if visitors can be sent away from a machine."""
     return len(cluster.data_nodes) > 1 and bool(cluster.deploy.dns or cluster.deploy.balancer)
 
 
@@ -52,7 +59,7 @@ def _update(cluster: Cluster, console: Console, machine: Machine) -> None:
     with console.step(f"Updating {machine.name}"):
         if machine is cluster.primary:  # an update of Caddy restarts it, which would cut forwarded writes
             with suppress(DeployError):  # there may be no successor
-                cluster.successor(each for each in cluster.running if each is not machine).manage("litefs_promote")
+                cluster.successor(node for node in cluster.running if node is not machine).manage("litefs_promote")
         machine.change("upgrade")
     with console.step(f"Rebooting {machine.name}"):
         cluster.wait_until_healthy(cluster.machines)
@@ -65,7 +72,10 @@ def _update(cluster: Cluster, console: Console, machine: Machine) -> None:
 
 
 def _wait_for_visitors(cluster: Cluster, machine: Machine, *, are_wanted: bool) -> None:
-    """Nothing shows what a balancer has noticed, so it gets as much time as the caches of DNS."""
+    """Wait until visitors use the machine again, or no longer.
+
+    Nothing shows what a balancer has noticed, so it gets as much time as the caches of DNS.
+    """
     if cluster.deploy.dns:
         dns_status.wait_until_listed(cluster, machine, is_listed=are_wanted)
     if not (cluster.deploy.dns and are_wanted):
@@ -75,16 +85,17 @@ def _wait_for_visitors(cluster: Cluster, machine: Machine, *, are_wanted: bool) 
 def _reboot(cluster: Cluster, machine: Machine) -> None:
     boot = machine.facts.boot
 
-    def is_back() -> bool:
+    def poll_boot() -> bool:
         with suppress(DeployError):  # during a boot, ssh refuses logins in several ways
             machine.read_facts()
         return machine.facts.boot != boot
 
-    with suppress(Unreachable):
+    with suppress(Unreachable):  # the reboot may end the connection first
         machine.change("restart_machine")
-    if not wait_for(is_back, _BOOT_TIMEOUT, pause=1):
+    if not wait_for(poll_boot, _BOOT_TIMEOUT, pause=1):
         raise DeployError(
             f"{machine} is not back after {_BOOT_TIMEOUT / 60:.0f} minutes. Look at its console at your provider. "
             "No further machine was updated."
         )
+    # The reboot has ended the lock.
     cluster.lock(machine)

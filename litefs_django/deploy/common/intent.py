@@ -59,6 +59,11 @@ class Intent:
         return self.goes_back and self.target in (self.last_good, self.earlier)
 
     @property
+    def switch_arguments(self) -> tuple[str, str, str]:
+        """The arguments for the functions of machine.sh that switch a machine."""
+        return self.target, self.previous, str(self.generation)
+
+    @property
     def place_of_copy(self) -> str:
         return f"{self.copy} on {', or else on '.join(self.copied_on)}"
 

@@ -21,7 +21,8 @@ def open_to_visitors(cluster: Cluster, release: str, domains: Sequence[str]) -> 
 
 def order_error(machine: Machine, domain: str) -> str:
     """Return the error of Caddy's last order for this domain, normally in the authority's words, or ""."""
-    last = challenge = ""
+    last = ""
+    challenge = ""  # the error of a challenge in the present order
     for line in machine.ask("certificate_errors", domain).splitlines():
         try:
             entry = json.loads(line)
@@ -41,18 +42,20 @@ def order_error(machine: Machine, domain: str) -> str:
 
 
 class _Opening:
+    """Configures each machine's Caddy, and prefers a copy of another machine's certificate to a new order."""
+
     def __init__(self, cluster: Cluster, release: str, domains: Sequence[str]) -> None:
         self._cluster = cluster
         self._release = release
         self._domains = domains
-        self._missing: dict[Machine, list[str]] = {}
+        self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate
         self._copied: set[tuple[Machine, str]] = set()
-        self._postponed: set[Machine] = set()
-        self._unchanged: set[Machine] = set()
+        self._postponed: set[Machine] = set()  # those that may not order again yet
+        self._unchanged: set[Machine] = set()  # those whose Caddy was not reloaded
 
     def run(self) -> None:
         cluster = self._cluster
-        cluster.each(self._has_all, cluster.data_nodes, may_die=True)
+        cluster.each(self._read_missing, cluster.data_nodes, may_die=True)
         groups = [cluster.data_nodes]
         if self._lacking():
             # One by one, because a challenge can pass through any machine, and a reload resets it.
@@ -75,10 +78,10 @@ class _Opening:
     def _lacking(self) -> list[Machine]:
         return [machine for machine in self._cluster.data_nodes if self._missing[machine]]
 
-    def _has_all(self, machine: Machine) -> bool:
-        """Ask the machine for its missing certificates, and remember them. Return True if there are none."""
+    def _read_missing(self, machine: Machine) -> list[str]:
+        """Ask the machine for the domains without a certificate. Remember and return them."""
         self._missing[machine] = machine.ask("without_certificate", *self._domains).split()
-        return not self._missing[machine]
+        return self._missing[machine]
 
     def _configure(self, machine: Machine) -> None:
         self._copy_to(machine)
@@ -88,11 +91,13 @@ class _Opening:
             return
         if outcome == "postponed":
             self._postponed.add(machine)
-        wait_for(lambda: self._has_all(machine), _CHALLENGE_TIME, pause=0.1)
+        wait_for(lambda: not self._read_missing(machine), _CHALLENGE_TIME, pause=0.1)
 
     def _catch_up(self) -> bool:
+        """Copy the certificates that have arrived elsewhere since. Return True once no machine lacks one."""
+
         def catch_up(machine: Machine) -> None:
-            if self._has_all(machine):
+            if not self._read_missing(machine):
                 return
             has_copied = self._copy_to(machine)
             if has_copied:
@@ -115,6 +120,7 @@ class _Opening:
         return has_copied
 
     def _fetch(self, domain: str) -> bytes:
+        """Return the files of this domain's certificate from any machine, or nothing."""
         for source in self._cluster.data_nodes:
             if domain in self._missing[source]:
                 continue

@@ -6,9 +6,9 @@ import getpass
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -33,17 +33,18 @@ _HEALTH_TIMEOUT = 60.0  # seconds
 
 
 class Cluster:
-    """`machines` are those that answer, `absent` the others. `status` is the last JSON of litefs_status, or empty.
+    """The machines of one deployment. The properties use the last facts and status, and ask no machine.
 
-    `is_abandoning` is True if the owner has given up the data that only lost machines have.
+    `connect` reads the facts, and `read_status` the status. A machine that stops answering moves from `machines` to
+    `absent`.
     """
 
     def __init__(self, deploy: DeploySettings, console: Console) -> None:
         self.deploy = deploy
         self.machines = [Machine(name, to, is_witness=name in deploy.witnesses) for name, to in deploy.machines.items()]
         self.absent: dict[Machine, Unreachable] = {}
-        self.status: Mapping[str, Any] = {}
-        self.is_abandoning = False
+        self.status: Mapping[str, Any] = {}  # the last JSON of litefs_status
+        self.is_abandoning = False  # True once the owner has given up the data that only lost machines have
         self._console = console
         self.lock: Callable[[Machine], None] = lambda machine: None  # takes a lock again, after a reboot
 
@@ -62,27 +63,26 @@ class Cluster:
         first = None
         if stack is not None:
             for machine in sorted(self.machines, key=lambda machine: machine.name):
-                is_locked = self._attempt(reach, machine)
-                if is_locked:
+                with self._noting_absence(machine):
+                    reach(machine)
                     first = machine
                     break
 
         def connect(machine: Machine) -> None:
-            if machine is not first:
-                reach(machine)
-            machine.read_facts()
+            with self._noting_absence(machine):
+                if machine is not first:
+                    reach(machine)
+                machine.read_facts()
 
-        self.each(partial(self._attempt, connect))
+        self.each(connect)
         self.machines = [machine for machine in self.machines if machine not in self.absent]
 
-    def _attempt(self, function: Callable[[Machine], None], machine: Machine) -> bool:
-        """Return False if the machine is unreachable. It then counts as absent."""
+    @contextmanager
+    def _noting_absence(self, machine: Machine) -> Iterator[None]:
         try:
-            function(machine)
+            yield
         except Unreachable as error:
             self.absent[machine] = error
-            return False
-        return True
 
     def find(self, name: str) -> Machine:
         """Return the machine of this name. Raise DeployError if there is none, or if it does not answer."""
@@ -94,18 +94,18 @@ class Cluster:
         raise DeployError(f"There is no node {name!r}. Choose from: {', '.join(self.deploy.machines)}.")
 
     def require_primary(self) -> Machine:
+        """Read the status until it shows a primary, and return that. Raise DeployError after a timeout."""
         self.wait_until_healthy([])
-        return self.wait_for_primary()
-
-    def wait_for_primary(self) -> Machine:
-        if self.primary is None:
-            self.wait_until_healthy([])
         assert self.primary is not None
         return self.primary
 
+    def wait_for_primary(self) -> Machine:
+        """Like `require_primary`, but trust the last status if it shows one."""
+        return self.primary or self.require_primary()
+
     def require_all(self, command: str) -> None:
         """Raise DeployError unless all nodes run, and are in sync."""
-        down = [*self.absent, *(each for each in self.machines if each not in self.running)]
+        down = [*self.absent, *(machine for machine in self.machines if machine not in self.running)]
         if down:
             raise DeployError(f"{command} needs all nodes, but {down[0]} is down. Start it, or replace it.")
         self.wait_until_healthy(self.machines)
@@ -120,10 +120,11 @@ class Cluster:
         return 2 * len(voters) > len(self.members)
 
     def give_up(self, machine: Machine, reason: Unreachable) -> None:
+        """Count a machine as absent from now on."""
         self.absent[machine] = reason
         self.machines.remove(machine)
 
-    def forget(self, deploy: DeploySettings) -> None:
+    def restrict_to(self, deploy: DeploySettings) -> None:
         """Continue with only the machines of these settings."""
         self.deploy = deploy
         self.machines = [machine for machine in self.machines if machine.name in deploy.machines]
@@ -136,7 +137,8 @@ class Cluster:
             txids = (position.txid for position in self.positions(machine).values())
             return machine is self.primary, machine.name in self.status.get("standbys", ()), sum(txids)
 
-        candidates = [each for each in machines if self._node(each.name).get("candidate") and each.name in self.members]
+        voters = [machine for machine in machines if machine.name in self.members]
+        candidates = [machine for machine in voters if self._node(machine.name).get("candidate")]
         if not candidates:
             raise DeployError("No remaining node that runs can be the primary.")
         return max(candidates, key=rank)
@@ -173,6 +175,7 @@ class Cluster:
 
     @property
     def retired(self) -> set[str]:
+        """The machines that were removed or replaced, as in `Facts.retired`."""
         return {entry for machine in self.machines for entry in machine.facts.retired}
 
     @property
@@ -181,6 +184,7 @@ class Cluster:
         copies = [machine.facts.intent for machine in self.machines if machine.facts.intent]
         if not copies:
             return None
+        # Within a generation, an unfinished copy wins, and then one that has the undo of a restore.
         last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
         if self.newest and self.newest.facts.generation > last.generation:
             # Machine format 6 and older switch without storing an intent.
@@ -199,6 +203,8 @@ class Cluster:
         return max(self.generation + 1, int(time.time()))
 
     def store_intent(self, intent: Intent) -> None:
+        """Store the intent on all machines."""
+
         def store(machine: Machine) -> None:
             machine.change("store_intent", intent.as_json())
             machine.facts = replace(machine.facts, intent=intent)
@@ -251,7 +257,7 @@ class Cluster:
         """Ask the machines in turn, until one has a running node. Those with the newest settings come first."""
         primary = self.primary
         self.status = {}
-        for machine in sorted(self.machines, key=lambda each: (-each.facts.generation, each is not primary)):
+        for machine in sorted(self.machines, key=lambda node: (-node.facts.generation, node is not primary)):
             try:
                 status = machine.read_status()
             except Unreachable:
@@ -262,10 +268,10 @@ class Cluster:
 
     def wait_until_healthy(self, machines: Sequence[Machine], timeout: float = _HEALTH_TIMEOUT) -> None:
         """Wait until these machines are in sync with a primary. Other problems do not stop a deploy."""
-        if not wait_for(partial(self.is_healthy, machines), timeout):
+        if not wait_for(partial(self.poll_health, machines), timeout):
             raise DeployError(f"The cluster is not healthy, so the command has stopped:\n{self.list_problems()}")
 
-    def is_healthy(self, machines: Sequence[Machine]) -> bool:
+    def poll_health(self, machines: Sequence[Machine]) -> bool:
         """Read the status. Return True if these machines are in sync with a primary."""
         self.read_status()
         names = [machine.name for machine in machines if machine not in self.absent]
@@ -275,6 +281,7 @@ class Cluster:
         return self._are_in_sync(voters) and all(self.status["lease"]["voters"].get(name) for name in voters)
 
     def _are_in_sync(self, voters: Iterable[str]) -> bool:
+        """Return True if the replicas among these follow the primary, and it has a standby if it can have one."""
         candidates = [node for node in map(self._node, voters) if node["candidate"]]
         has_standby = len(candidates) < 2 or self.status["alone_since"] is None
         replicas = [node for node in candidates if node["role"] == "replica"]
@@ -284,7 +291,7 @@ class Cluster:
     def problems(self) -> list[Problem]:
         """The problems that litefs_status has found, except for `unfinished`."""
         if "problems" in self.status:
-            found = [from_json(Problem, each) for each in self.status["problems"]]
+            found = [from_json(Problem, entry) for entry in self.status["problems"]]
             return [problem for problem in found if problem.rule is not Rule.UNFINISHED]
         # Machine format 3 reports only texts, without ids. So does `litefs_deploy status` if no node answers.
         return [Problem(reason) for reason in self.status.get("reasons", ["No node is running."])]
@@ -297,6 +304,7 @@ class Cluster:
 
 
 def _owner() -> str:
+    """Return the text that another deploy shows if it finds the machines locked."""
     user = "someone"
     with suppress(OSError, KeyError):
         user = getpass.getuser()

@@ -20,14 +20,15 @@ _SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for a 
 
 
 def read_variables(machine: Machine, release: str) -> dict[str, str]:
+    """Return the variables of the environment file that a stored release was deployed with."""
     return from_shell(machine.ask("release_file", release, "environment"))
 
 
 def read_keys(machine: Machine, release: str) -> list[str]:
     """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load."""
-    if machine.facts.is_older(release, 11):  # machine format 10 and older lack the program
+    if machine.facts.is_older(release, machine_format=11):  # it lacks the program
         key, fallbacks = read_settings(machine, release, "SECRET_KEY", "SECRET_KEY_FALLBACKS")
-        return [str(each) for each in (key, *fallbacks)]
+        return [str(value) for value in (key, *fallbacks)]
     return list(read_result(_run_module(machine, release, "litefs_django.deploy.on_machine.secret_keys")))
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import resolve_destination
 
+# Like https://USER@HOST:PORT/PATH, in which all but HOST is optional.
 _PARTS = re.compile(r"(https?://)?(?P<user>[^/]*@)?(?P<host>[\w.-]+|\[[\w:.]+\])(:(?P<port>\d*))?(/(?!/).*)?")
 
 
@@ -21,6 +22,7 @@ def check_destinations(machines: Mapping[str, str]) -> None:
 
 
 def _advice(destination: str) -> str:
+    """Return how to write a destination for ssh, or "" if no mistake is known."""
     text = destination.removeprefix("ssh://") if "[" in destination else destination
     parts = _PARTS.fullmatch(text)
     if not parts:

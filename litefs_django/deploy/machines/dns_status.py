@@ -1,4 +1,4 @@
-"""The records that the machines' DNS service has last seen."""
+"""Waits for the DNS records, and checks them. It asks the machines' DNS service, and not the provider."""
 
 from __future__ import annotations
 
@@ -24,9 +24,12 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
     def are_settled() -> bool:
         states = read_states(cluster)
         keeper = _find_keeper(cluster, states)
-        if keeper and set(changed).isdisjoint(keeper.unsettled) and set(keeper.addresses) - set(keeper.unsettled):
+        if _failure(states):
             return True
-        return bool(_failure(states))
+        if keeper is None:
+            return False
+        settled = set(keeper.addresses) - set(keeper.unsettled)
+        return bool(settled) and set(changed).isdisjoint(keeper.unsettled)
 
     timeout = _START_TIMEOUT
     if changed:
@@ -89,16 +92,19 @@ def _check_domains(keeper: State, ttl: int, found: Findings) -> None:
 
 
 def read_states(cluster: Cluster) -> list[State]:
-    texts = cluster.each(lambda each: each.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
+    """Return the state of the DNS service of each machine that has one."""
+    texts = cluster.each(lambda node: node.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
     states = [State.parse(text) for text in texts.values()]
     return [state for state in states if state is not None]
 
 
 def _find_keeper(cluster: Cluster, states: Collection[State]) -> State | None:
+    """Return the state of a machine that manages the records of all domains."""
     return next((state for state in states if set(state.records) >= set(cluster.deploy.domains)), None)
 
 
 def _failure(states: Collection[State]) -> str:
+    """Return the message about a failure of the provider, or ""."""
     for state in states:
         for problem in state.problems:
             if problem.rule is Rule.DNS_FAILS:

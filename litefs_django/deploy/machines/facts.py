@@ -10,10 +10,12 @@ from litefs_django.deploy.common.intent import Intent
 
 
 def _parse_formats(text: str) -> dict[str, int]:
+    """Parse words like ID:FORMAT."""
     pairs = (word.partition(":") for word in text.split())
     return {id: int(number or 0) for id, _, number in pairs}
 
 
+# The parser of a fact, by the text of its annotation in `Facts`. The script prints nothing for False.
 _PARSERS: dict[str, Callable[[str], object]] = {
     "str": str,
     "int": lambda text: int(text or 0),
@@ -71,6 +73,7 @@ class Facts:
 
     @classmethod
     def parse(cls, text: str) -> Facts:
+        """Parse lines like NAME=VALUE. The names are those of the fields, without "has_"."""
         lines = (line.partition("=") for line in text.split("\n"))  # the site can write "\r"
         found = {name.lower(): value.strip() for name, _, value in lines}
         values = {}
@@ -80,9 +83,9 @@ class Facts:
             values[fact.name] = parse(found.get(printed_name, ""))
         return cls(**values)  # type: ignore[arg-type]
 
-    def is_older(self, release: str, format: int) -> bool:
+    def is_older(self, release: str, machine_format: int) -> bool:
         """Return True if the machine has this release, and its machine format is lower than this one."""
-        return release in self.formats and self.formats[release] < format
+        return release in self.formats and self.formats[release] < machine_format
 
     @property
     def is_too_old(self) -> bool:

@@ -13,7 +13,9 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import public_address
 
-_PUBLIC_PORTS = (80, layout.PUBLIC_PORT)
+_HTTP_PORT = 80
+_PUBLIC_PORTS = (_HTTP_PORT, layout.PUBLIC_PORT)
+_SSH_PORT = 22
 _TIMEOUT = 2.0  # seconds
 _DROP_TIMEOUT = 4.0  # long enough for two lost packets
 _OWN_FIREWALL = (
@@ -68,6 +70,7 @@ def _blocked_ports(machine: Machine, cluster: Cluster, listening: list[Machine])
         target, _, reason = line.partition(" ")
         failures[target] = reason
     for target, (other, port) in targets.items():
+        # A refusal comes from a firewall only if the machine listens.
         if target in failures and (failures[target] != "refused" or other in listening):
             yield f"port {port} of {other.name}"
 
@@ -77,18 +80,21 @@ def _check_from(machine: Machine, cluster: Cluster, listening: list[Machine]) ->
     if blocked:
         raise DeployError(
             f"{machine} cannot reach {', '.join(blocked)}. Open the TCP ports {layout.RELAY_PORT} and "
-            f"{layout.PROXY_PORT} for {', '.join(each.address for each in cluster.machines)}. {_OWN_FIREWALL} On AWS, "
+            f"{layout.PROXY_PORT} for {', '.join(node.address for node in cluster.machines)}. {_OWN_FIREWALL} On AWS, "
             "list these addresses: a security group that names itself matches only private ones."
         )
 
 
 def _check_public_ports(machine: Machine, address: str) -> None:
-    """Report only a rejection. This computer may reach the machine through a jump host."""
+    """Raise DeployError if a firewall rejects a port for visitors.
+
+    A timeout proves nothing, because this computer may reach the machine only through a jump host.
+    """
     for port in _PUBLIC_PORTS:
         try:
             socket.create_connection((address, port), _TIMEOUT).close()
         except OSError as error:
-            if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH) and _accepts(address, 22):
+            if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH) and _accepts(address, _SSH_PORT):
                 raise DeployError(
                     f"A firewall rejects port {port} of {machine}. Open the TCP ports 80 and 443 for all. "
                     f"{_OWN_FIREWALL}"
@@ -101,18 +107,22 @@ def find_dropping(cluster: Cluster) -> list[Machine]:
     def drops(machine: Machine) -> bool:
         address = public_address(machine, cluster.deploy.domains[0])
         try:
-            socket.create_connection((address, 80), _DROP_TIMEOUT).close()
+            socket.create_connection((address, _HTTP_PORT), _DROP_TIMEOUT).close()
         except OSError as error:  # a free port refuses
-            ssh = {int(each.partition(":")[0]) for each in machine.facts.listeners if each.endswith(":sshd")}
-            return isinstance(error, TimeoutError) and any(_accepts(address, port) for port in ssh or {22})
+            return isinstance(error, TimeoutError) and any(_accepts(address, port) for port in _ssh_ports(machine))
         return False
 
     machines = [] if cluster.deploy.balancer else cluster.data_nodes
     return [machine for machine, is_dropping in cluster.each(drops, machines).items() if is_dropping]
 
 
+def _ssh_ports(machine: Machine) -> set[int]:
+    listeners = (listener.partition(":") for listener in machine.facts.listeners)
+    return {int(port) for port, _, program in listeners if program == "sshd"} or {_SSH_PORT}
+
+
 def describe_drop(machine: Machine, caddyfile: str) -> str:
-    """Return the problem of such a machine, or "" if its public.Caddyfile can get certificates without port 80."""
+    """Return the problem of a silent port 80, or "" if this public.Caddyfile gets certificates without that port."""
     options = re.findall(r"^\s*(\w+)", caddyfile, re.MULTILINE)
     if "disable_tlsalpn_challenge" not in options or "dns" in options:
         return ""

@@ -1,4 +1,4 @@
-"""The evidence for "Healthy." that litefs_status lacks: the site as visitors see it, and its workers."""
+"""Checks what litefs_status cannot see: the site from outside, files that only some machines have, and new workers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.json_records import from_json
@@ -26,45 +26,27 @@ from litefs_django.deploy.records.files import State
 _MAX_LINES = 10
 
 
+class Report(NamedTuple):
+    problems: list[str]
+    warnings: list[str]
+
+
 def is_caddy_running(machine: Machine) -> bool:
     return machine.call("systemctl", "is-active", "caddy", may_fail=True).strip() in (b"active", b"reloading")
 
 
-def visit_site(
-    cluster: Cluster, release: Release, patience: float = 0.0, *, has_new_records: bool = False
-) -> tuple[list[str], list[str]]:
-    """Return the problems and the warnings. A page that is down is requested again for `patience` seconds."""
-    has_balancer = cluster.deploy.balancer
-
-    def visit(side: PublicSide, *, may_be_closed: bool) -> Findings:
-        found = Findings()
-
-        def is_up() -> bool:
-            nonlocal found
-            found = side.visit(_domains(release), release.check_path)
-            if found.is_down and may_be_closed and not side.is_reached:
-                found = Findings(warnings=["Not reachable directly, so the site was checked through its domain."])
-            return not found.is_down
-
-        wait_for(is_up, patience, pause=1)
-        return found
-
-    def visit_machine(machine: Machine) -> Findings:
-        side = PublicSide(machine, public_address(machine, release.domain))
-        found = visit(side, may_be_closed=has_balancer)
-        if not side.is_reached and not is_caddy_running(machine):
-            # As in litefs_status, which lacks this problem if the node is down.
-            return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
-        return found
-
-    places = {machine.name: found for machine, found in cluster.each(visit_machine, cluster.data_nodes).items()}
+def visit_site(cluster: Cluster, release: Release, patience: float = 0.0, *, has_new_records: bool = False) -> Report:
+    """Visit each machine and check DNS. A page that is down is requested again for `patience` seconds."""
+    visits = cluster.each(lambda machine: _visit_machine(cluster, machine, release, patience), cluster.data_nodes)
+    places = {machine.name: found for machine, found in visits.items()}
     states = dns_status.read_states(cluster) if cluster.deploy.dns else []
-    if has_balancer:
+    if cluster.deploy.balancer:
         through_dns = PublicSide((cluster.data_nodes or cluster.machines)[0], None)
-        places["the balancer"] = visit(through_dns, may_be_closed=False)
+        places["the balancer"] = _visit(through_dns, release, patience, may_be_closed=False)
     elif has_new_records:  # this computer's resolver may have the old ones in its cache
         lost = _check_records(cluster, release, states).flaws
-        places["DNS"] = Findings(warnings=[f"This computer does not see the new records of {it} yet." for it in lost])
+        unseen = [f"This computer does not see the new records of {domain} yet." for domain in lost]
+        places["DNS"] = Findings(warnings=unseen)
     else:
         places["DNS"] = _check_records(cluster, release, states)
     if cluster.deploy.dns:
@@ -72,18 +54,45 @@ def visit_site(
     problems = _merge({name: found.flaws.values() for name, found in places.items()})
     warnings = _merge({name: found.warnings for name, found in places.items()})
     unshared = _check_unshared(cluster)  # now, because the visits may have made the site write
-    return [*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings]
+    return Report([*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings])
+
+
+def _visit_machine(cluster: Cluster, machine: Machine, release: Release, patience: float) -> Findings:
+    side = PublicSide(machine, public_address(machine, release.domain))
+    # A machine behind a balancer need not accept other visitors.
+    found = _visit(side, release, patience, may_be_closed=cluster.deploy.balancer)
+    if not side.is_reached and not is_caddy_running(machine):
+        # As in litefs_status, which lacks this problem if the node is down.
+        return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
+    return found
+
+
+def _visit(side: PublicSide, release: Release, patience: float, *, may_be_closed: bool) -> Findings:
+    found = Findings()
+
+    def try_once() -> bool:
+        nonlocal found
+        found = side.visit(domains_of(release), release.check_path)
+        if found.is_down and may_be_closed and not side.is_reached:
+            found = Findings(warnings=["Not reachable directly, so the site was checked through its domain."])
+        return not found.is_down
+
+    wait_for(try_once, patience, pause=1)
+    return found
 
 
 def _check_unshared(cluster: Cluster) -> Findings:
-    """A static file that only some machines have is a flaw: the others answer its URL with a 404."""
+    """Find the files that the site has written outside the shared directories.
+
+    A static file that only some machines have is a flaw: the others answer its URL with a 404.
+    """
     found = Findings()
     if len(cluster.deploy.data_nodes) > 1:
         answers = cluster.each(lambda machine: machine.ask("unshared_files"), cluster.data_nodes, may_die=True)
         lists = [json.loads(text) for text in answers.values() if text]
         for unshared in read_unshared(lists):
             text = unshared.describe(layout.SETTINGS_FILE)
-            if unshared.is_static and not all(asdict(unshared) in each for each in lists):
+            if unshared.is_static and not all(asdict(unshared) in entries for entries in lists):
                 found.flaws[unshared.directory] = text
             else:
                 found.warnings.append(text)
@@ -92,14 +101,14 @@ def _check_unshared(cluster: Cluster) -> Findings:
 
 def read_unshared(lists: Iterable[Iterable[Mapping[str, Any]]]) -> list[Unshared]:
     """Return the first few directories in the machines' lists, static ones first."""
-    found = {each["directory"]: from_json(Unshared, each) for each in chain.from_iterable(lists)}
-    return sorted(found.values(), key=lambda each: not each.is_static)[:_MAX_LINES]
+    found = {entry["directory"]: from_json(Unshared, entry) for entry in chain.from_iterable(lists)}
+    return sorted(found.values(), key=lambda unshared: not unshared.is_static)[:_MAX_LINES]
 
 
 def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:
     own = addresses_of_machines(cluster.data_nodes).union(*(state.addresses for state in states))
-    lost = [domain for domain in _domains(release) if own.isdisjoint(addresses_of(domain))]
-    return Findings({each: f"{each} points to no machine that answers. Correct its records." for each in lost})
+    lost = [domain for domain in domains_of(release) if own.isdisjoint(addresses_of(domain))]
+    return Findings({name: f"{name} points to no machine that answers. Correct its records." for name in lost})
 
 
 def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str]) -> None:
@@ -107,7 +116,7 @@ def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str
     if not flaws or cluster.newest is None or cluster.primary is None:
         return
     address = None if cluster.deploy.balancer else public_address(cluster.primary, release.domain)
-    running = PublicSide(cluster.primary, address).visit(_domains(release), release.check_path)
+    running = PublicSide(cluster.primary, address).visit(domains_of(release), release.check_path)
     new = [text for key, text in flaws.items() if key not in running.flaws | running.refusals]
     if new and not running.is_down:
         listed = "\n- ".join(_shorten(new))
@@ -130,7 +139,7 @@ def worker_problems(cluster: Cluster, release: Release) -> list[str]:
     return [Rule.WORKER_EXITS.problem(f"{primary.name}: {fault}", fix=worker_check.FIX).with_fix for fault in faults]
 
 
-def _domains(release: Release) -> list[str]:
+def domains_of(release: Release) -> list[str]:
     return [release.domain, *release.other_domains]
 
 

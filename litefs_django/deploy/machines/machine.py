@@ -24,10 +24,12 @@ from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import MANIFEST, Release
 
 RELEASES = "/srv/litefs-site/releases"
+MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")  # of the current release, as the site's user
 
 _SCRIPT = Path(__file__).parents[1] / "as_root/machine.sh"
 _OPTIONS = ("BatchMode=yes", "ConnectTimeout=5", "ServerAliveInterval=3", "ServerAliveCountMax=5", "ControlPersist=no")
 _BEGIN = "litefs_deploy output:"  # the line between the output of a login script and that of a command
+# Prints that line, unless the user has a terminal, and runs the command.
 _FRAME = f'[ -t 1 ] || echo {_BEGIN}; unset BASH_ENV; exec "$@"'
 _AS_ROOT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi'
 # The script and its arguments arrive on stdin, so no other user or log sees them. The rest of stdin is data.
@@ -35,7 +37,7 @@ _AS_ROOT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi'
 _READ_SCRIPT = 'LC_ALL=C; read -r size && read -r -N "$size" script'
 _RUN_SCRIPT = ("bash", "--norc", "-c", f'echo {_BEGIN} >&2; {_READ_SCRIPT} && eval "$script"')
 _HEARTBEAT = 5.0  # seconds
-_SSH_FAILED = 255
+_SSH_FAILED = 255  # the exit code for ssh's own errors
 
 
 def resolve_destination(destination: str) -> str:
@@ -68,19 +70,23 @@ class Call(NamedTuple):
 
     @classmethod
     def of_task(cls, release: str, name: str, arguments: Mapping[str, object]) -> Call:
+        """Return the call of a function of on_machine/tasks.py in this release."""
         words = ("run", release, "python", "manage.py", "litefs_deploy", f"--task={name}")
         return cls(words, json.dumps(arguments).encode())
 
 
 class Machine:
-    """`facts` is the last result of `read_facts`. All methods raise DeployError, or Unreachable."""
+    """Calls the functions of machine.sh: `ask` for those that only read, and `change` for those that need the lock.
+
+    `facts` is the last result of `read_facts`. All methods raise DeployError, or Unreachable.
+    """
 
     def __init__(self, name: str, destination: str, *, is_witness: bool) -> None:
         self.name = name
         self.destination = destination
         self.is_witness = is_witness
         self.facts = Facts()
-        self._token = ""
+        self._token = ""  # of the lock, once this command has it
         self._control_path = "none"
         self._has_site_files = False
 
@@ -96,7 +102,7 @@ class Machine:
         return self.facts.is_locked and not self._token
 
     def command(self, *remote: str, options: tuple[str, ...] = ("-T",)) -> list[str]:
-        """Return the command line of ssh that runs a program as root."""
+        """Return the command line of ssh that runs a program as root. `options` are for ssh."""
         settings = [f"-o{option}" for option in (*_OPTIONS, f"ControlPath={self._control_path}")]
         line = shlex.join(["sh", "-c", _AS_ROOT, "sh", "sh", "-c", _FRAME, "sh", *remote])
         return ["ssh", *options, *settings, "--", self.destination, line]
@@ -113,28 +119,32 @@ class Machine:
             command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
         )
         stack.callback(_end, process)
-        assert process.stdout is not None
         _send(process, _script("hold_lock", token, owner))
+        self._await_lock(process, errors)
+        self._token = token
+        self._has_site_files = False  # a reboot removes the program, and another deploy may have replaced it
+        # The machine ends the lock if these lines stop.
+        heartbeat = Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start()
+        stack.callback(heartbeat.stop)
+
+    def _await_lock(self, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
+        """Read the answer of `hold_lock`. A login script may print other lines before it."""
+        assert process.stdout is not None
         printed = b""
-        while True:
-            line = process.stdout.readline()
+        for line in process.stdout:
             if line.startswith(b"lock taken"):
-                break
+                return
             if line.startswith(b"locked by"):
                 holder = line.decode(errors="replace").strip()
                 raise DeployError(f"Another deploy is running: {self.name} is {holder}. Wait until it ends.")
-            if not line:
-                raise self._as_error(process.wait(), errors, printed)
             printed += line
-        self._token = token
-        self._has_site_files = False  # a reboot removes the program, and another deploy may have replaced it
-        heartbeat = Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start()
-        stack.callback(heartbeat.stop)
+        raise self._as_error(process.wait(), errors, printed)
 
     def read_facts(self) -> None:
         self._store_facts(self.ask("facts"))
 
     def change_and_read_facts(self, function: str, *arguments: str, data: bytes = b"") -> None:
+        """Like `change` and then `read_facts`, in one call of ssh."""
         self._store_facts(self.change("then_facts", function, *arguments, data=data))
 
     def _store_facts(self, text: str) -> None:
@@ -204,6 +214,7 @@ class Machine:
         return read_result(self.manage_on_copies(release, directory, "litefs_deploy", f"--task={name}", data=data))
 
     def manage_on_copies(self, release: str, directory: Path, *arguments: str, data: bytes = b"") -> str:
+        """Like `manage`, with the plain databases in this directory in place of those on the mount."""
         variables = [f"{name}={value}" for name, value in layout.offline_variables(directory).items()]
         return self.change("run", release, "env", *variables, "python", "manage.py", *arguments, data=data)
 
@@ -215,6 +226,10 @@ class Machine:
         may_fail: bool = False,
         output: IO[bytes] | None = None,
     ) -> bytes:
+        """Call a function with `data` as its input. Return its output, or write that to `output`.
+
+        With `may_fail`, only a failure of ssh itself raises an error.
+        """
         printed = io.BytesIO()
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as errors:
             size = len(data) if isinstance(data, bytes) else data.stat().st_size
@@ -239,10 +254,12 @@ class Machine:
             return self._as_ssh_error(text)
         if text.rpartition("\n")[2].startswith(("sudo:", "sudo-rs:")) or "sudo: not found" in text:
             return DeployError(f"{self}: {text}. Use root, or a user who may run sudo without a password.")
+        # Django on this computer puts the same prefix before the whole message.
         reason = text.replace("CommandError: ", "") or f"exit code {code}"
         return DeployError(f"On {self.name}:\n{reason}")
 
     def _as_ssh_error(self, text: str) -> DeployError:
+        """Return the error with its fix. ssh has one exit code for all failures, so only its text tells them apart."""
         if "REMOTE HOST IDENTIFICATION HAS CHANGED" in text:
             return DeployError(
                 f"The host key of {self} has changed. If this is a new machine, remove the old key with "
@@ -270,13 +287,17 @@ def _after_login(output: bytes) -> str:
 
 
 def _script(*call: str, input_size: int = 0) -> bytes:
+    """Return the input for `_RUN_SCRIPT`: the size, and machine.sh with this call at its end."""
     text = f"{_SCRIPT.read_text('utf-8')}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n"
     script = text.encode(errors="surrogateescape")
     return b"%d\n%b" % (len(script), script)
 
 
 def _run(command: list[str], output: IO[bytes], **streams: Any) -> int:
-    """Return the exit code of ssh. `output` gets the text of a login script only if the command has not begun."""
+    """Run ssh, copy the command's output, and return the exit code.
+
+    `output` gets the text of a login script only if the command has not begun.
+    """
     with subprocess.Popen(command, stdout=subprocess.PIPE, **streams) as process:
         assert isinstance(process.stdout, io.BufferedReader)
         try:
@@ -303,6 +324,7 @@ def _send(process: subprocess.Popen[bytes], data: bytes) -> None:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
+    """End the connection that holds a lock. The end of its input lets the machine unlock in order."""
     assert process.stdin is not None
     with process:
         process.stdin.close()

@@ -27,6 +27,7 @@ _HALF_CHANGED_SECRET = "The machines may have different secrets."
 
 
 def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callable[[str], None]) -> None:
+    """Check the machines, their Python and the domains for a deploy."""
     checks = [partial(check_machines, cluster)]
     if requirements is not None:
         checks.append(partial(_check_python, cluster, requirements))
@@ -34,12 +35,13 @@ def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callabl
         checks.append(partial(_check_domains, cluster, warn))
     # A site that runs on such a machine must be able to ship a fix.
     for machine in cluster.machines:
-        if machine.facts.node and (problem := describe_small_memory(machine)):
+        if machine.facts.node and (problem := _describe_small_memory(machine)):
             warn(problem)
     _run_all(*checks)
 
 
 def _run_all(*checks: Callable[[], None]) -> None:
+    """Run all checks, and raise one DeployError with all their refusals."""
     refusals = Refusals()
     for check in checks:
         with refusals.collecting():
@@ -64,6 +66,14 @@ def connect_to_deployed(cluster: Cluster, stack: ExitStack | None = None) -> lis
     return sorted(found, key=lambda machine: (-machine.facts.generation, machine.is_witness))
 
 
+def find_deployed(cluster: Cluster, machines: list[Machine], node: str) -> Machine:
+    """Return the machine of this node. It must be one of the `machines` from `connect_to_deployed`."""
+    machine = cluster.find(node)
+    if machine not in machines:
+        raise DeployError(f"{machine} does not run this site yet. Deploy first.")
+    return machine
+
+
 def check_machines(cluster: Cluster) -> None:
     """Check all that does not depend on the release. Reads the cluster's status."""
     _check_enough_answer(cluster)
@@ -73,9 +83,12 @@ def check_machines(cluster: Cluster) -> None:
             other = by_address[machine.address]
             raise DeployError(f"{other} and {machine} have the same address. Each node needs its own machine.")
         by_address[machine.address] = machine
-    checks = (_check_system, partial(check_owner, cluster), _check_ports)
-    of_machines = [partial(check, machine) for machine in cluster.machines for check in checks]
-    _run_all(*of_machines, partial(check_firewalls, cluster))
+    checks = []
+    for machine in cluster.machines:
+        checks.append(partial(_check_system, machine))
+        checks.append(partial(check_owner, cluster, machine))
+        checks.append(partial(_check_ports, machine))
+    _run_all(*checks, partial(check_firewalls, cluster))
     cluster.read_status()
     _check_absent(cluster)
     _check_members(cluster)
@@ -95,6 +108,7 @@ def _check_enough_answer(cluster: Cluster) -> None:
 
 
 def _check_members(cluster: Cluster) -> None:
+    """Refuse if the running cluster has other nodes than the settings."""
     for machine in cluster.running:
         if not machine.facts.current or machine.facts.service == "inactive":
             raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
@@ -133,7 +147,10 @@ def check_upgraded(machines: Iterable[Machine]) -> None:
 
 
 def _check_not_retired(cluster: Cluster, machine: Machine) -> None:
-    """A machine that was removed or replaced lacks the entry about itself. After a reinstallation, it gets all."""
+    """Refuse a machine that was removed or replaced.
+
+    Such a machine lacks the entry about itself. After a reinstallation, it gets all entries.
+    """
     unknown = cluster.retired.difference(machine.facts.retired)
     if machine.facts.node and any(entry.startswith(f"{machine.name},{machine.address},") for entry in unknown):
         raise DeployError(
@@ -146,7 +163,7 @@ def _check_system(machine: Machine) -> None:
     facts = machine.facts
     if "debian" not in facts.os_family or not facts.has_systemd:
         raise DeployError(f"{machine} runs {facts.os}. litefs_deploy needs Debian or Ubuntu, with systemd.")
-    if not facts.node and (problem := describe_small_memory(machine)):
+    if not facts.node and (problem := _describe_small_memory(machine)):
         raise DeployError(problem)
     if machine.is_witness:
         return
@@ -159,9 +176,10 @@ def _check_system(machine: Machine) -> None:
         )
 
 
-def describe_small_memory(machine: Machine) -> str:
-    """Return "" if the machine has enough memory."""
+def _describe_small_memory(machine: Machine) -> str:
+    """Return the problem of a machine with too little memory, or ""."""
     least, size = _WITNESS_MEMORY if machine.is_witness else _MEMORY
+    # The memory is 0 if it is unknown.
     if not 0 < machine.facts.memory < least:
         return ""
     return (
@@ -194,9 +212,9 @@ def check_owner(cluster: Cluster, machine: Machine) -> None:
 
 def _find_reference(cluster: Cluster) -> Machine | None:
     """Return a machine of the last deploy, with the most common secret: a change of it may have locked one out."""
-    claimed = [each for each in cluster.machines if each.facts.node]
-    counts = Counter(each.facts.litefs_secret for each in claimed)
-    return max(claimed, key=lambda each: (each.facts.generation, counts[each.facts.litefs_secret]), default=None)
+    claimed = [machine for machine in cluster.machines if machine.facts.node]
+    counts = Counter(machine.facts.litefs_secret for machine in claimed)
+    return max(claimed, key=lambda node: (node.facts.generation, counts[node.facts.litefs_secret]), default=None)
 
 
 def _check_ports(machine: Machine) -> None:
@@ -218,6 +236,7 @@ def known_addresses(cluster: Cluster) -> dict[str, str]:
 
 
 def _check_absent(cluster: Cluster) -> None:
+    """Refuse to go on without a machine that is new, or whose node still runs."""
     known = known_addresses(cluster)
     for machine, error in cluster.absent.items():
         # The cached property has no value if the host name has not resolved, and would raise an error again.
@@ -249,7 +268,10 @@ def _check_python(cluster: Cluster, requirements: Requirements) -> None:
 
 
 def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
-    """A domain needs no record for each machine. But certificates and visitors fail at an address of another one."""
+    """Check that the domains point to no foreign address, where certificates and visitors would fail.
+
+    A domain needs no record for each machine.
+    """
     if cluster.deploy.balancer or cluster.deploy.dns:
         return
     own = addresses_of_machines(cluster.data_nodes)
@@ -271,7 +293,7 @@ def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
 
 def _resolve(domain: str, records: str) -> set[str]:
     try:
-        return {str(answer[4][0]) for answer in socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)}
+        return {str(address[0]) for *_, address in socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)}
     except OSError as error:
         raise DeployError(
             f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}. To let the "

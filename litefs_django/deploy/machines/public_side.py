@@ -30,26 +30,27 @@ def addresses_of(domain: str) -> list[str]:
 
 
 def addresses_of_machines(machines: Sequence[Machine]) -> set[str]:
-    return {each for machine in machines for each in (machine.address, *machine.facts.addresses)}
+    return {address for machine in machines for address in (machine.address, *machine.facts.addresses)}
 
 
 def public_address(machine: Machine, domain: str) -> str:
     """Return the address that visitors use. ssh may use a private one."""
     own = addresses_of_machines([machine])
-    return next((each for each in addresses_of(domain) if each in own), machine.address)
+    return next((address for address in addresses_of(domain) if address in own), machine.address)
 
 
 class PublicSide:
-    """Without an `address`, requests go where DNS points. `is_reached` is True once a TLS connection has succeeded."""
+    """The site as a visitor reaches it at `address`, or else where DNS points. `machine` helps to verify it."""
 
     def __init__(self, machine: Machine, address: str | None) -> None:
-        self.is_reached = False
+        self.is_reached = False  # True once a TLS connection has succeeded
         self._machine = machine
         self._address = address
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.load_default_certs()
 
     def visit(self, domains: Sequence[str], path: str) -> Findings:
+        """Check the certificate of the first domain, and then the page with its assets."""
         domain = domains[0]
         try:
             self._find_authority(domain)
@@ -57,7 +58,7 @@ class PublicSide:
             flaw = f'The certificate of {domain} is not valid ({error.verify_message}). See "journalctl -u caddy".'
         except ssl.SSLError as error:
             flaw = f'The TLS handshake for {domain} fails ({error.reason}). See "journalctl -u caddy".'
-            with suppress(DeployError):
+            with suppress(DeployError):  # the flaw counts without this detail, too
                 if reason := order_error(self._machine, domain):
                     flaw += f" The last failed order of a certificate on {self._machine.name}: {reason}"
         except OSError as error:
@@ -77,7 +78,7 @@ class PublicSide:
         return Findings({domain: flaw}, is_down=True)
 
     def _find_authority(self, domain: str) -> None:
-        """Raise OSError unless a connection succeeds."""
+        """Connect, and try each remedy for an unknown authority. Raise OSError unless a connection succeeds."""
         for remedy in (self._add_debian_authorities, self._accept_own_authority, None):
             try:
                 self._connect(domain).close()
@@ -88,12 +89,13 @@ class PublicSide:
                 remedy()
 
     def _add_debian_authorities(self) -> None:
-        """Some installations of Python have no authorities, such as that of python.org on macOS."""
-        with suppress(ssl.SSLError, ValueError):
-            authorities = self._machine.ask("sh", "-c", "cat /usr/share/ca-certificates/mozilla/*.crt || true")
+        """Trust the machine's authorities. Some Pythons have none, such as that of python.org on macOS."""
+        authorities = self._machine.ask("sh", "-c", "cat /usr/share/ca-certificates/mozilla/*.crt || true")
+        with suppress(ssl.SSLError, ValueError):  # the machine may have none either
             self._context.load_verify_locations(cadata=authorities)
 
     def _accept_own_authority(self) -> None:
+        """Stop verifying if the site's Caddyfile asks for certificates from its own authority."""
         if has_own_authority(self._machine.ask("content", str(layout.PUBLIC_CADDYFILE))):
             self._context.check_hostname = False
             self._context.verify_mode = ssl.CERT_NONE

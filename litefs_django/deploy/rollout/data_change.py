@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -28,10 +28,9 @@ def change_data(
     """
     intent = cluster.intent
     assert intent is not None
-    links = (intent.target, intent.previous, str(intent.generation))
+    links = intent.switch_arguments
     was_pinned = is_any_pinned(cluster)
     others = [machine for machine in cluster.machines if machine is not primary]
-    pin = partial(_pin, primary=primary, links=links)
     with holding(cluster, console, cluster.running):
         cluster.read_status()
         before = cluster.positions(primary)
@@ -39,14 +38,16 @@ def change_data(
             if cluster.primary is not primary:
                 raise DeployError(f"{primary.name} is no longer the primary. Run the command again.")
             check()
-            cluster.each(pin, others, may_die=True)
+            cluster.each(lambda machine: _pin(machine, primary, links), others, may_die=True)
             if cluster.absent:  # a machine without a pin must not start its release when it returns
-                cluster.each(lambda each: each.change("publish", str(intent.generation - 1)), others, may_die=True)
+                cluster.each(lambda node: node.change("publish", str(intent.generation - 1)), others, may_die=True)
             output = primary.change("change_data", *links, *call.words, data=call.data)
         except Unreachable:  # the call may still be running
             raise
         except DeployError as error:
-            if not _is_unchanged(cluster, before) or was_pinned:
+            cluster.read_status()
+            # Earlier pins are from another attempt, which may have changed the data.
+            if was_pinned or not _is_unchanged(cluster, before):
                 raise DeployError(f"{error}\nThe data may be partly changed, so the site saves nothing.") from error
             _cancel(cluster, history)
             raise DeployError(f"{error}\nThe data is unchanged, and the site keeps its release.") from error
@@ -63,8 +64,7 @@ def _pin(machine: Machine, primary: Machine, links: tuple[str, str, str]) -> Non
         machine.change("follow", *links, f"{primary.name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}")
 
 
-def _is_unchanged(cluster: Cluster, positions: object) -> bool:
-    cluster.read_status()
+def _is_unchanged(cluster: Cluster, positions: dict[str, Position]) -> bool:
     return bool(positions) and cluster.primary is not None and cluster.positions(cluster.primary) == positions
 
 
@@ -72,13 +72,13 @@ def _cancel(cluster: Cluster, history: History) -> None:
     """Switch back to the current release. It needs a new generation, because a higher one may be published."""
     assert cluster.newest is not None
     facts = cluster.newest.facts
-    generation = cluster.next_generation()
     machines = [machine for machine in cluster.machines if machine.facts.generation == facts.generation]
-    intent = history.plan(facts.current, facts.previous, generation=generation)
+    intent = history.plan(facts.current, facts.previous, generation=cluster.next_generation())
     cluster.store_intent(intent)
-    links = (facts.current, facts.previous, str(generation))
+    links = intent.switch_arguments
     cluster.each(lambda machine: machine.change("configure", facts.current), machines, may_die=True)
     cluster.each(lambda machine: machine.change("switch_and_publish", *links), machines, may_die=True)
     cluster.each(lambda machine: machine.change("start_timers"), machines, may_die=True)
+    # If an earlier operation was unfinished, the site may still need its end.
     if history.last.is_done or (history.last.changes_data and facts.current == history.good):
         cluster.mark_as_done()

@@ -18,7 +18,7 @@ from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
 from litefs_django.deploy.rollout.migrating import Migrations, rehearse
 from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, UploadMove
-from litefs_django.deploy.rollout.rollback import roll_back_failure
+from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 from litefs_django.deploy.rollout.trying import check_not_older, try_release
@@ -245,8 +245,8 @@ class Rollout:
             self._switch(switch, migrations)
             switch.complete(cluster.machines)
         except NotServing as error:
-            new = migrations.names if migrations else []
-            failure = roll_back_failure(cluster, self._console, self._directory, error, self._running, new)
+            failed = FailedDeploy(self._running, migrations.names if migrations else [])
+            failure = roll_back_failure(cluster, self._console, self._directory, error, failed)
             if self._move and self._current:
                 failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
             raise failure from error

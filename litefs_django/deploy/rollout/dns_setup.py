@@ -27,7 +27,7 @@ from litefs_django.deploy.records.request import Job, Listing, request
 
 def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
     """Return a machine's address for each version of IP. Private ones count only if it has no public one."""
-    known = [ip_address(each.partition("%")[0]) for each in (ssh_address, *interfaces)]
+    known = [ip_address(text.partition("%")[0]) for text in (ssh_address, *interfaces)]
     usable = [address for address in known if address.is_global]
     if not usable:
         # A private IPv4 address may belong to a bridge or a tunnel, so trust only the one that ssh uses.
@@ -40,27 +40,33 @@ def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
 
 
 class DnsSetup:
-    """Call the public methods from top to bottom. Without the setting DNS, they only remove the service."""
+    """The steps of a deploy for DNS: `check`, `announce`, `confirm`, `prove`, `install` and `hand_over`, in this order.
+
+    Without the setting DNS, they only remove the service.
+    """
 
     def __init__(self, cluster: Cluster, console: Console, project: Path) -> None:
         self._cluster = cluster
         self._console = console
         self._project = project
-        self._config: Config | None = None
+        self._config: Config | None = None  # the wanted one; None without the setting DNS
+        self._last: Config | None = None  # the one that the machines have
         self._handovers: dict[str, Listing] = {}  # the domains whose records the machines do not keep yet
         self._with_new_token: list[str] = []  # domains
-        self._last: Config | None = None
-        self._program = ""
-        self._new: set[str] = set()
+        self._program = ""  # the id of the service's code
+        self._new: set[str] = set()  # the addresses that the service does not know yet
 
     def check(self) -> None:
-        """Raise DeployError. The provider is asked only about a new domain or token, so its outage stops no deploy."""
+        """Find the new domains, and read their records. Raise DeployError.
+
+        The provider is asked only about a new domain or token, so its outage stops no other deploy.
+        """
         cluster = self._cluster
         deploy = cluster.deploy
         if not deploy.dns:
             return
         deployed = read_configs(cluster)
-        same = next((each for each in deployed if each.provider == deploy.dns), None)
+        same = next((config for config in deployed if config.provider == deploy.dns), None)
         options: Mapping[str, str] = dns_options(deploy.environment_path(self._project))
         zones = {}
         if same is not None:
@@ -68,10 +74,8 @@ class DnsSetup:
             zones = {domain: zone for domain, zone in same.zones.items() if domain in deploy.domains}
         config = Config(provider=deploy.dns, options=options, ttl=deploy.dns_ttl, zones=zones, machines={})
         self._set_machines(config, deployed)
-        self._check_domains(zones, has_new_token=same is not None and options != same.options)
-
-    def _check_domains(self, zones: Mapping[str, str], *, has_new_token: bool) -> None:
-        for domain in self._cluster.deploy.domains:
+        has_new_token = same is not None and options != same.options
+        for domain in deploy.domains:
             if domain not in zones:
                 self._handovers[domain] = self._ask("inspect", domain)
             elif has_new_token:
@@ -86,6 +90,7 @@ class DnsSetup:
             self.install(release, keeping.ask("link_name", str(layout.DNS_PROGRAM)))
 
     def _set_machines(self, config: Config, deployed: Sequence[Config]) -> None:
+        """Complete the wanted configuration with the present addresses and the former ones."""
         machines = self._addresses(deployed)
         current = _addresses_in(machines)
         in_use: set[str] = set()
@@ -98,6 +103,7 @@ class DnsSetup:
         self._new = current - in_use
 
     def _addresses(self, deployed: Sequence[Config]) -> dict[str, Sequence[str]]:
+        """Return the public addresses of each machine with data. An absent one keeps its last ones."""
         cluster = self._cluster
         last = {name: [address] for name, address in known_addresses(cluster).items()}
         found = {**last, **(deployed[0].machines if deployed else {})}
@@ -111,11 +117,13 @@ class DnsSetup:
         return {name: found[name] for name in cluster.deploy.data_nodes if name in found}
 
     def _ask(self, job: Job, domain: str, verdicts: Mapping[str, Verdict] | None = None) -> Listing:
+        """Run a job at the DNS provider from this computer. Raise DeployError with the fix."""
         config = self._config
         env_file = self._cluster.deploy.env_file
         assert config is not None
         if find_spec("lexicon") is None:
             raise DeployError(f'LITEFS_DEPLOY["DNS"] needs dns-lexicon. Run: {pip_command(["lexicon"])}')
+        # That module imports dns-lexicon, which is optional.
         from litefs_django.deploy.records.providers import check_options
 
         check_options(config.provider, config.options, env_file)
@@ -125,7 +133,8 @@ class DnsSetup:
             raise _as_deploy_error(error, job, f"{domain} at {config.provider}", env_file) from error
 
     def _with_new_zones(self, config: Config) -> Config:
-        return replace(config, zones={**config.zones, **{name: each.zone for name, each in self._handovers.items()}})
+        new_zones = {domain: listing.zone for domain, listing in self._handovers.items()}
+        return replace(config, zones={**config.zones, **new_zones})
 
     def _verdicts(self, records: Sequence[Record]) -> dict[str, Verdict]:
         """Return the verdicts that give a domain the addresses of the machines that answer, and no others."""
@@ -226,9 +235,11 @@ class DnsSetup:
         """The addresses that must have entered or left the records at the end of the deploy."""
         if self._config is None:
             return set()
-        return {*self._config.former, *(self._verdicts([]) if self._handovers else self._new)}
+        entering = self._verdicts([]) if self._handovers else self._new
+        return {*self._config.former, *entering}
 
     def _configure(self, config: Config) -> None:
+        """Give each machine this configuration. A change gets a higher serial, so that the newest one can be found."""
         unit = render(self._project, "litefs-site-dns.service", {})
         last = self._last
         if last is not None:
@@ -268,7 +279,7 @@ def _as_deploy_error(error: ProviderError, job: Job, place: str, env_file: str) 
 
 def read_configs(cluster: Cluster) -> list[Config]:
     """Return the machines' configurations, the newest first. A new token alone changes no generation."""
-    machines = [each for each in cluster.machines if each.facts.has_dns]
+    machines = [machine for machine in cluster.machines if machine.facts.has_dns]
     texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), machines)
     configs = (Config.parse(text) for text in texts.values())
     return sorted(filter(None, configs), key=lambda config: -config.serial)

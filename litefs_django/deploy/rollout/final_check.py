@@ -15,7 +15,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.dns_status import wait_for_records
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import installing
+from litefs_django.deploy.rollout import written_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 
 _SETTLE_TIME = 10.0  # seconds
@@ -37,15 +37,15 @@ _LASTING = {
 
 
 def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup | None = None) -> None:
-    """Raise DeployError unless the site is healthy."""
+    """Open the site to visitors, mark the operation as done, and raise DeployError unless the site is healthy."""
     earliest_visit = time.monotonic() + _OLD_CONNECTIONS
     subjects = "HTTPS, DNS" if cluster.deploy.dns else "HTTPS"
     with console.step(f"Checking {subjects} and the cluster"):
-        open_to_visitors(cluster, release.id, [release.domain, *release.other_domains])
+        open_to_visitors(cluster, release.id, health.domains_of(release))
         if cluster.deploy.dns:
             wait_for_records(cluster, dns.changed_addresses if dns else ())
         # The visit must not find static files in a release that is about to be removed.
-        uploads = installing.clean(cluster, console, release)
+        uploads = written_files.clean(cluster, console, release)
         cluster.mark_as_done()
         is_new = dns is not None and dns.has_new_domains
         time.sleep(max(0.0, earliest_visit - time.monotonic()))
@@ -53,14 +53,18 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         settle(cluster)
         workers = health.worker_problems(cluster, release)
         flaws, warnings = visit.result()
+    _report(cluster, console, release, [*flaws, *workers, *uploads], warnings)
+
+
+def _report(cluster: Cluster, console: Console, release: Release, flaws: list[str], warnings: list[str]) -> None:
+    """Print these findings with those of the last status. An overload is only a warning."""
     overload = [problem.with_fix for problem in cluster.problems if problem.rule is Rule.OVERLOADED]
     for warning in (*warnings, *overload):
         console.warn_once(warning)
     console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
-    more = (*map(str, cluster.absent.values()), *flaws, *workers, *uploads)
-    if problems := cluster.list_problems(*more, without=Rule.OVERLOADED):
+    if problems := cluster.list_problems(*map(str, cluster.absent.values()), *flaws, without=Rule.OVERLOADED):
         console.note(f"Not healthy:\n{problems}")
-        previous = {each.facts.previous for each in cluster.machines}
+        previous = {machine.facts.previous for machine in cluster.machines}
         has_previous = any(id and not cluster.is_too_old(id) for id in previous)
         way_back = " To go back, use `litefs_deploy rollback`." if has_previous else ""
         raise DeployError(
@@ -73,8 +77,10 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
 def settle(cluster: Cluster) -> None:
     """Give the problems that follow a switch or a restart some time to end."""
 
-    def is_settled() -> bool:
-        is_healthy = cluster.is_healthy(cluster.machines)
-        return is_healthy and (bool(cluster.absent) or {it.rule for it in cluster.problems} <= _LASTING)
+    def poll() -> bool:
+        if not cluster.poll_health(cluster.machines):
+            return False
+        # With an absent machine, problems remain in any case.
+        return bool(cluster.absent) or all(problem.rule in _LASTING for problem in cluster.problems)
 
-    wait_for(is_settled, _SETTLE_TIME)
+    wait_for(poll, _SETTLE_TIME)

@@ -6,7 +6,6 @@ import os
 import tarfile
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from operator import methodcaller
 from pathlib import Path
 
 from django.conf import settings
@@ -20,9 +19,13 @@ from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.packing.release import Release
 
+_SQLITE_HEADER = b"SQLite format 3\0"
+
 
 @dataclass(frozen=True)
 class LocalData:
+    """The data that a first deploy can copy. `databases` has the file of each alias."""
+
     databases: dict[str, Path]
     uploads: Path | None
     directories: LocalDirectories
@@ -37,7 +40,8 @@ class LocalData:
         directories = LocalDirectories(site)
         if not files and not directories.filled:
             return None
-        return cls(files, media if files and media and media.is_dir() else None, directories)
+        has_uploads = bool(files) and media is not None and media.is_dir()
+        return cls(files, media if has_uploads else None, directories)
 
     def __str__(self) -> str:
         paths = dict.fromkeys([*self.databases.values(), self.uploads, *self.directories.filled])
@@ -46,11 +50,8 @@ class LocalData:
     def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
         """Fill the databases that are empty, and the directories. `directory` is for temporary files."""
         shared = [path for name, path in release.shared.items() if name != MEDIA]
-        for names, machines in ((release.directories, cluster.data_nodes), (shared, [primary])):
-            if names and self.directories.filled:
-                archive = self.directories.pack(release, names, directory)
-                send = methodcaller("change_files", "import_directories", release.id, data=archive)
-                cluster.each(send, machines)
+        self.directories.copy_to(cluster, cluster.data_nodes, release, release.directories, directory)
+        self.directories.copy_to(cluster, [primary], release, shared, directory)
         filled = primary.task(release.id, "databases_with_tables") if self.databases else []
         for alias, path in self.databases.items():
             if alias in filled:
@@ -58,12 +59,19 @@ class LocalData:
             else:
                 primary.change("import_data", release.id, alias, data=copy_database(path, directory / "database"))
         if self.uploads is not None:
-            root = self.uploads.resolve()
-            others = {f"./{prefix.rstrip('/')}" for prefix in release.not_uploads if not release.shares_uploads}
-            others |= {f"./{path.relative_to(root)}" for path in self.directories.private if root in path.parents}
-            with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
-                tar.add(root, ".", filter=lambda it: None if it.name in others else it)
-            primary.change("import_data", release.id, data=directory / "uploads.tar")
+            archive = self._pack_uploads(self.uploads.resolve(), release, directory)
+            primary.change("import_data", release.id, data=archive)
+
+    def _pack_uploads(self, root: Path, release: Release, directory: Path) -> Path:
+        """Return a tar in `directory`, without private files."""
+        skipped = {f"./{path.relative_to(root)}" for path in self.directories.private if root in path.parents}
+        if not release.shares_uploads:
+            # The files of other storages must not reach the database.
+            skipped.update(f"./{prefix.rstrip('/')}" for prefix in release.not_uploads)
+        archive = directory / "uploads.tar"
+        with tarfile.open(archive, "w", dereference=True) as tar:
+            tar.add(root, ".", filter=lambda entry: None if entry.name in skipped else entry)
+        return archive
 
 
 class LocalDirectories:
@@ -75,15 +83,15 @@ class LocalDirectories:
     def __init__(self, site: Site) -> None:
         self._project = site.project
         listed = (*site.deploy.directories, *site.deploy.shared_directories)
-        self._named = [Path(os.path.normpath(site.project / each)) for each in listed]
+        self._named = [Path(os.path.normpath(site.project / name)) for name in listed]
         databases = [Path(f"{path}{end}") for path in _replicated(site).values() for end in ("", *SQLITE_SUFFIXES)]
         self.private = {path.resolve() for path in (*databases, site.deploy.environment_path(site.project))}
-        self.filled = [each for each in self._named if any(map(os.path.isfile, self._walk(each)))]
+        self.filled = [path for path in self._named if any(map(os.path.isfile, self._walk(path)))]
 
     def _walk(self, path: Path, above: Collection[Path] = ()) -> Iterator[Path]:
         """Yield the directories and the files to copy. Follow links, except those that lead upwards."""
         try:
-            if path.is_dir() and not any(each.is_relative_to(path.resolve()) for each in above):
+            if path.is_dir() and not any(parent.is_relative_to(path.resolve()) for parent in above):
                 yield path
                 for child in sorted(path.iterdir()):
                     yield from self._walk(child, [*above, path.resolve()])
@@ -94,14 +102,23 @@ class LocalDirectories:
 
     def _is_wanted(self, path: Path) -> bool:
         if path.name.endswith(SQLITE_SUFFIXES) and _is_sqlite(Path(str(path).rpartition("-")[0])):
+            # The copy of the database includes its journal.
             return False
-        is_private = path.resolve() in self.private or f"{path.name}.".startswith(".env.")
+        is_private = path.resolve() in self.private or path.name == ".env" or path.name.startswith(".env.")
         return not is_private and path.name not in (".gitignore", ".gitkeep")
 
-    def pack(self, release: Release, names: Sequence[str], directory: Path) -> Path:
+    def copy_to(
+        self, cluster: Cluster, machines: Sequence[Machine], release: Release, names: Sequence[str], directory: Path
+    ) -> None:
+        if names and self.filled:
+            archive = self._pack(release, names, directory)
+            cluster.each(lambda machine: machine.change_files("import_directories", release.id, data=archive), machines)
+
+    def _pack(self, release: Release, names: Sequence[str], directory: Path) -> Path:
         """Return a tar in `directory`. All names are relative to the deployed directory, as in the release."""
+        # The deployed directory is that of manage.py, or one above it.
         roots = (self._project, *self._project.parents)
-        root = next(each for each in roots if all(each / name in self._named for name in names))
+        root = next(path for path in roots if all(path / name in self._named for name in names))
         # A shared directory may be inside one that each machine keeps.
         others = [root / name for name in release.shared.values() if name not in names]
         archive = directory / "directories.tar"
@@ -119,7 +136,8 @@ class LocalDirectories:
 
 def _replicated(site: Site) -> dict[str, Path]:
     """Return this computer's file of each database that the machines replicate, by alias."""
-    return {it: path for it, path in local_databases().items() if f'DATABASES["{it}"]["NAME"]' in site.node_settings}
+    files = local_databases()
+    return {alias: files[alias] for alias in files if f'DATABASES["{alias}"]["NAME"]' in site.node_settings}
 
 
 def _writable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -131,4 +149,4 @@ def _is_sqlite(path: Path) -> bool:
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        return file.read(16) == b"SQLite format 3\0"
+        return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER

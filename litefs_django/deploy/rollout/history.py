@@ -22,12 +22,13 @@ class History:
     """
 
     def __init__(self, cluster: Cluster, *, has_failed: bool = False) -> None:
-        """`has_failed` is True if this command has seen the release of the last operation fail."""
+        """Read the history. With `has_failed`, this command has seen the release of the last operation fail."""
         facts = cluster.newest.facts if cluster.newest else Facts()
         self._cluster = cluster
         last = cluster.intent or _guess_intent(cluster, facts)
         self.last = last
-        self.is_switched = facts.generation == last.generation
+        self.is_switched = facts.generation == last.generation  # True if any machine has its switch
+        # A pinned machine may have got another release without a switch.
         if facts.last_served and not self.is_switched:
             self.deployed = facts.last_served
         else:
@@ -39,6 +40,7 @@ class History:
         self.late = _find_behind(cluster, facts.generation) if last.is_done and last.goes_back else []
 
     def _sort_releases(self, current: str, *, has_failed: bool) -> tuple[str, str, list[str]]:
+        """Return the values of `good`, `before_good` and `others`."""
         last = self.last
         if self._has_target_served(has_failed=has_failed):
             return last.target, last.previous, []
@@ -55,6 +57,7 @@ class History:
         return self.is_switched and not has_failed and (last.has_good_target or self._serves(last.target))
 
     def _serves(self, id: str) -> bool:
+        """Return True if all running servers answer CHECK_PATH with this release."""
         servers = [machine for machine in self._cluster.running if not machine.is_witness]
         servers = [machine for machine in servers if machine.facts.server_state not in ("outdated", "held")]
         if not servers or any(machine.facts.serving != id for machine in servers):

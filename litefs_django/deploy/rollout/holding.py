@@ -13,6 +13,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine, names
 
 _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate a large database
+_REPLICATION_TIMEOUT = 5 * layout.MAX_WAIT
 
 
 def can_serve_reads(machine: Machine) -> bool:
@@ -31,32 +32,19 @@ def primary_and_replicas(cluster: Cluster, machines: Sequence[Machine]) -> tuple
 def holding(
     cluster: Cluster, console: Console, machines: Sequence[Machine], aliases: Sequence[str] | None = None
 ) -> Iterator[None]:
-    """In the block, no code of the site uses the databases with these aliases. Readers use copies of them."""
+    """Let writes wait during the block. No code of the site uses the databases with these aliases, by default all.
+
+    Read-only servers answer the other requests from copies.
+    """
     servers = [machine for machine in machines if not machine.is_witness]
-
-    def each(function: Callable[[Machine], object], group: Sequence[Machine]) -> list[Machine]:
-        """Call the function on each machine. Return the machines whose result is True."""
-        return [machine for machine, result in cluster.each(function, group, may_die=True).items() if result is True]
-
-    def use_copy(machine: Machine) -> bool:
-        source = "copy"
-        try:
-            machine.task(machine.facts.current, "copy_for_reading", aliases=aliases)
-        except Unreachable:
-            raise
-        except DeployError as error:  # a rollback has to go on
-            console.note(f"Warning: {error}")
-            source = "none"
-        return machine.change("start_reader", source) == "serving"
-
-    each(Machine.read_facts, servers)
+    cluster.each(Machine.read_facts, servers, may_die=True)
     able = [machine for machine in servers if can_serve_reads(machine)]
-    readers = each(lambda machine: machine.change("start_reader", "mount") == "serving", able)
-    each(lambda machine: machine.change("hold_workers"), servers)
+    readers = _start_readers(cluster, able, lambda machine: "mount")
+    cluster.each(lambda machine: machine.change("hold_workers"), servers, may_die=True)
     # The primary serves until the replicas have finished the requests that they forward.
     for group in reversed(primary_and_replicas(cluster, servers)):
-        each(lambda machine: machine.change("hold_requests"), group)
-    readers = each(use_copy, readers)
+        cluster.each(lambda machine: machine.change("hold_requests"), group, may_die=True)
+    readers = _start_readers(cluster, readers, lambda machine: _copy_for_reader(machine, console, aliases))
     failed = [machine for machine in able if machine not in readers and machine not in cluster.absent]
     if failed:
         console.note(
@@ -64,19 +52,37 @@ def holding(
         )
     # After an error, the hold ends with the deploy's lock.
     yield
-    each(lambda machine: machine.change("end_hold"), servers)
+    cluster.each(lambda machine: machine.change("end_hold"), servers, may_die=True)
+
+
+def _start_readers(cluster: Cluster, machines: Sequence[Machine], source: Callable[[Machine], str]) -> list[Machine]:
+    """Start a read-only server on each machine, with the databases of its `source`. Return those where it runs."""
+    states = cluster.each(lambda machine: machine.change("start_reader", source(machine)), machines, may_die=True)
+    return [machine for machine, state in states.items() if state == "serving"]
+
+
+def _copy_for_reader(machine: Machine, console: Console, aliases: Sequence[str] | None) -> str:
+    """Copy the databases, and return the source for the reader, as in layout.HOLD_READER."""
+    try:
+        machine.task(machine.facts.current, "copy_for_reading", aliases=aliases)
+    except Unreachable:
+        raise
+    except DeployError as error:  # a rollback has to go on
+        console.note(f"Warning: {error}")
+        return "none"
+    return "copy"
 
 
 def wait_for_replication(cluster: Cluster, console: Console) -> None:
-    """Call this before the end of a hold in which the primary has written."""
+    """Wait until all nodes have the same positions. Call this before the end of a hold with writes on the primary."""
 
-    def have_caught_up() -> bool:
+    def poll_positions() -> bool:
         cluster.read_status()
         positions = [cluster.positions(machine) for machine in cluster.machines]
         answers = [found for found in positions if found]
         return bool(answers) and all(answer == answers[0] for answer in answers)
 
-    if not wait_for(have_caught_up, 5 * layout.MAX_WAIT):
+    if not wait_for(poll_positions, _REPLICATION_TIMEOUT):
         console.note(
             f"Warning: some nodes still lack the last changes. Pages may fail on a node until it has them.\n"
             f"{cluster.list_problems()}"

@@ -19,7 +19,6 @@ from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.machine_list import copy_without_machines
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import written_files
 
 CADDY_REPAIR = Path(__file__).parents[1] / "as_root/caddy_repair.py"
 
@@ -39,7 +38,8 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
     known = known_addresses(cluster)
     generation = cluster.newest.facts.generation if cluster.newest else 0
     addresses = known | {machine.name: machine.address for machine in cluster.machines}
-    replaced = [it.name for it in cluster.machines if not it.facts.node and known.get(it.name) != it.address]
+    unclaimed = [machine for machine in cluster.machines if not machine.facts.node]
+    replaced = [machine.name for machine in unclaimed if known.get(machine.name) != machine.address]
     leaving = {f"{name},{known[name]},{generation}" for name in (*removed, *replaced) if name in known}
     retired = sorted(cluster.retired | leaving)
 
@@ -72,7 +72,10 @@ def install_stored(
 
 
 def fetch_stored(cluster: Cluster, id: str, directory: Path, nodes: Collection[str] | None) -> tuple[Release, Path]:
-    """With `nodes`, return a copy without the retired ones. The archive exists only if a machine may need it."""
+    """Return a stored release and its archive, which is downloaded only if a machine may need it.
+
+    With `nodes`, return a copy without the retired nodes, which has another id.
+    """
     source = find_stored(cluster, id)
     archive = directory / f"{id}.tar.gz"
     release = source.read_release(id)
@@ -110,14 +113,17 @@ def install(cluster: Cluster, console: Console, release: Release, archive: Path)
 
 
 def _install_litefs(cluster: Cluster, console: Console) -> None:
-    missing = [each for each in cluster.data_nodes if f"litefs-{binary.VERSION}/" not in each.facts.litefs]
-    if missing:
-        with console.step("Copying LiteFS (if this computer must build it first, that takes minutes)"):
-            programs = {kind: own_package.litefs_for(kind) for kind in {each.facts.architecture for each in missing}}
-            cluster.each(
-                lambda each: each.change("install_litefs", binary.VERSION, data=programs[each.facts.architecture]),
-                missing,
-            )
+    missing = [machine for machine in cluster.data_nodes if f"litefs-{binary.VERSION}/" not in machine.facts.litefs]
+    if not missing:
+        return
+    with console.step("Copying LiteFS (if this computer must build it first, that takes minutes)"):
+        architectures = {machine.facts.architecture for machine in missing}
+        programs = {architecture: own_package.litefs_for(architecture) for architecture in architectures}
+
+        def copy_to(machine: Machine) -> None:
+            machine.change("install_litefs", binary.VERSION, data=programs[machine.facts.architecture])
+
+        cluster.each(copy_to, missing)
 
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:
@@ -132,12 +138,6 @@ def _check_configuration(machine: Machine, release: Release) -> None:
     if not machine.is_witness and not machine.facts.has_certificates:
         machine.change("install_certificates", *machine.task(release.id, "certificates"))
     machine.change_and_read_facts("check_configuration", release.id, data=CADDY_REPAIR.read_bytes())
-
-
-def clean(cluster: Cluster, console: Console, release: Release) -> list[str]:
-    """Remove unused releases, but keep the files that the site has written. Return the problems for visitors."""
-    surveys = cluster.each(lambda machine: written_files.Survey(machine.change_files("clean")), may_die=True)
-    return written_files.handle(cluster, console, release, surveys)
 
 
 def page_arguments(release: Release) -> dict[str, str]:

@@ -28,9 +28,9 @@ def hidden_directories(deployed: Release, release: Release) -> list[str]:
 
 def too_old_for_sharing(cluster: Cluster) -> list[Machine]:
     nodes = [machine for machine in cluster.running if not machine.is_witness]
-    return [
-        each for each in nodes if each.facts.is_older(each.facts.started or each.facts.current, _SHARING_MACHINE_FORMAT)
-    ]
+    # litefs_run mounts them, and keeps the release of its start.
+    releases = {machine: machine.facts.started or machine.facts.current for machine in nodes}
+    return [machine for machine, id in releases.items() if machine.facts.is_older(id, _SHARING_MACHINE_FORMAT)]
 
 
 def check_sharing(cluster: Cluster, console: Console, deployed: Release, release: Release, question: str) -> None:
@@ -50,7 +50,7 @@ def check_sharing(cluster: Cluster, console: Console, deployed: Release, release
 
 
 class UploadMove:
-    """Call `begin`, then `catch_up` while writes wait, and `finish` when the release serves.
+    """Moves the uploads. Call `begin`, then `catch_up` while writes wait, and `finish` when the release serves.
 
     After `begin`, `seconds` is the time that `catch_up` will take.
     """
@@ -73,9 +73,11 @@ class UploadMove:
             self.seconds = time.monotonic() - began
 
     def catch_up(self) -> None:
+        """Copy the changes since the last pass."""
         self._task("copy_uploads", is_in_use=True)
 
     def finish(self, *, is_restored: bool = False) -> None:
+        """Copy the last uploads, and delete their rows. If the data `is_restored`, its rows replace the files."""
         self._cluster.read_status()  # a restart changes the primary
         if self._task("size_of_uploads") is None:
             return

@@ -20,11 +20,11 @@ IN_THE_DATA = (
 
 @dataclass(frozen=True)
 class OldSecrets:
-    """The names whose earlier value is `returning` with a release, and the variables that it is `lacking`."""
+    """The differences between the secrets of the present release and of an earlier `release`."""
 
     release: str
-    returning: list[str]
-    lacking: list[str]
+    returning: list[str]  # the names that get their earlier value again
+    lacking: list[str]  # the variables that the earlier release does not have
 
     @classmethod
     def find(cls, cluster: Cluster, present: str, earlier: str) -> OldSecrets:
@@ -41,6 +41,7 @@ class OldSecrets:
         new_keys = _accepted_keys(cluster, present)
         old_keys = _accepted_keys(cluster, earlier)
         if not (new_keys and old_keys):
+            # The keys are unknown, so guess from the names.
             returning |= {name for name in lacking if "SECRET" in name}
         elif old_keys[0] != new_keys[0]:
             returning.add("SECRET_KEY")
@@ -83,7 +84,10 @@ def _accepted_keys(cluster: Cluster, release: str) -> list[str]:
 
 
 def describe_survivors(cluster: Cluster, release: str, environment_file: Path) -> str:
-    """Return a warning for `abandon-lost`, or "". Only the owner's file can show that the survivors missed a deploy."""
+    """Return a warning if the machines that remain after `abandon-lost` may have earlier secrets, or "".
+
+    Only the owner's file can show that they have missed a deploy.
+    """
     own = readable_variables(environment_file)
     if not own:
         return "If the remaining machines have missed a deploy, their earlier code and secrets return."

@@ -1,4 +1,4 @@
-"""All that can stop a deploy before it changes a machine."""
+"""Runs all checks that can stop a deploy before it changes a machine, and reports them together."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ class Clearance:
         self._console = console
         self._temporary = temporary
         self._secret_key: str | None = None
-        self._next_runs: list[str] = []
-        self._lasting: list[str] = []  # warnings that are never only counted
+        self._next_runs: list[str] = []  # a line for each scheduled command
+        self._lasting: list[str] = []  # warnings that each deploy prints, also if they are known
         self._needs_editing = False  # True if a refusal asks for lines in the settings file
         self.refusals = Refusals()
         self.warnings: list[str] = []
@@ -61,32 +61,33 @@ class Clearance:
         """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
         cluster = self._cluster
         refusals = self.refusals
-        requirements = machines = None
+        requirements = None
+        machine_checks = None  # stays None if the connection fails
         with refusals.collecting():
             requirements = find_requirements(self._file.project)
         with refusals.collecting():
             cluster.connect(stack)
             self._check_names()
             dropping = run_in_thread(lambda: firewalls.find_dropping(cluster))
-            machines = run_in_thread(lambda: preflight.check_all(cluster, requirements, self.warnings.append))
+            machine_checks = run_in_thread(lambda: preflight.check_all(cluster, requirements, self.warnings.append))
             if cluster.newest is not None and preflight.has_domain(cluster, cluster.newest):
                 self.deployed_release = cluster.newest.read_release(cluster.newest.facts.current)
                 self.deployed = DeployedSecrets.read(cluster.newest, self.deployed_release)
         with refusals.collecting():
             self._check_site(requirements, is_new_site=is_new_site)
-        if machines is not None:
+        if machine_checks is not None:
             with refusals.collecting():
                 self._check_ipv6()
             with refusals.collecting():
                 self._check_port_80(dropping.result())
             with refusals.collecting():
-                machines.result()
+                machine_checks.result()
                 self.dns.check()
             with refusals.collecting():
                 self._check_times(self.builder.site.schedule if self.builder else {})
 
     def _check_site(self, requirements: Requirements | None, *, is_new_site: bool) -> None:
-        have_all_answered = not self._cluster.absent and all(each.facts.os for each in self._cluster.machines)
+        have_all_answered = not self._cluster.absent and all(node.facts.os for node in self._cluster.machines)
         is_first = self.deployed is None and (is_new_site or have_all_answered)
         # Machines that do not answer may have the variables that this computer lacks.
         if is_first or self.deployed is not None or not self._loaded.stand_ins:
@@ -103,8 +104,9 @@ class Clearance:
         new = [text for text in self.warnings if digest(text) not in known]
         for text in (*new, *self._lasting):
             self._console.note(f"Warning: {self.without_unwritten_file(text)}")
-        if self.deployed is None and any(self._cluster.deploy.env_file in text for text in new):
-            self._note_missing_env_file()
+        env_file = self._cluster.deploy.env_file
+        if self.deployed is None and any(env_file in text for text in new) and not self._has_env_file():
+            self._console.note(f"There is no {env_file} yet. If you create it, add it to .gitignore.")
         count = len(self.warnings) - len(new)
         if count:
             self._console.note(f"{count} known warning{pluralize(count)}, which --dry-run shows.")
@@ -113,10 +115,8 @@ class Clearance:
         if self.builder is not None:
             self.builder.known_warnings = sorted(map(digest, self.warnings))
 
-    def _note_missing_env_file(self) -> None:
-        deploy = self._cluster.deploy
-        if not exists(deploy.environment_path(self._file.project)):
-            self._console.note(f"There is no {deploy.env_file} yet. If you create it, add it to .gitignore.")
+    def _has_env_file(self) -> bool:
+        return exists(self._cluster.deploy.environment_path(self._file.project))
 
     @property
     def needs_settings_file(self) -> bool:
@@ -124,7 +124,7 @@ class Clearance:
         return self._needs_editing or self._file.path.name in str(self.refusals)
 
     def without_unwritten_file(self, text: str) -> str:
-        """Return a hint that does not name the settings file, if that is not written yet. The owner would create it."""
+        """Replace the name of the settings file while that is not written. The owner would create it otherwise."""
         path = self._file.path
         return text if exists(path) else text.replace(path.name, "the generated settings")
 
@@ -140,7 +140,7 @@ class Clearance:
                 self.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
 
     def _check_ipv6(self) -> None:
-        """The first deploy has chosen BIND_ADDRESS for the machines that the site had then."""
+        """Refuse a new machine with IPv6, if the first deploy has chosen a BIND_ADDRESS for IPv4."""
         if self.builder is None or self.builder.site.node_settings.get('LITEFS["BIND_ADDRESS"]') != "0.0.0.0":
             return
         for machine in self._cluster.machines:
@@ -151,7 +151,10 @@ class Clearance:
                 )
 
     def _check_port_80(self, dropping: Sequence[Machine]) -> None:
-        """A deployed site may have its certificates, and must be able to ship a fix. So it only gets a warning."""
+        """Refuse machines whose firewall drops port 80.
+
+        A deployed site may have its certificates, and must be able to ship a fix. So it only gets a warning.
+        """
         if self.builder is None:
             return
         report = self._lasting.append if self._cluster.newest else self.refusals.add
@@ -162,7 +165,7 @@ class Clearance:
                 report(problem)
 
     def _check_times(self, schedule: Mapping[str, str]) -> None:
-        """Ask a machine, because this computer may lack systemd."""
+        """Check the times of SCHEDULE on a machine, because this computer may lack systemd."""
         if not schedule or not self._cluster.data_nodes:
             return
         lines = self._cluster.data_nodes[0].ask("explain_times", *schedule.values()).splitlines()
@@ -198,6 +201,7 @@ class Clearance:
     def _review(
         self, requirements: Requirements | None, environment: Mapping[str, str], *, is_first_deploy: bool
     ) -> ReleaseBuilder | None:
+        """Check the site as the machines will load it. Return its release's builder, or None if it does not load."""
         file = self._file
         project = Project(
             directory=file.project,
@@ -206,7 +210,7 @@ class Clearance:
             file=file.path.name,
             deploy=self._cluster.deploy,
             loaded=self._loaded,
-            foreign=[file.project / Path(each.env_file).expanduser() for each in file.others()],
+            foreign=[file.project / Path(other.env_file).expanduser() for other in file.others()],
         )
         review = ReleaseReview(project, file.text, environment, self._temporary)
         review.run(self.refusals, requirements, has_several_processes=self._has_several_processes(environment))
@@ -239,12 +243,13 @@ class Clearance:
             )
 
     def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
+        """Add each finding to the refusals or to the warnings."""
         findings = causes_first(findings, is_first_deploy=is_first_deploy)
-        stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
-        self.warnings += [str(each) for each in findings if each not in stopping]
+        stopping = [finding for finding in findings if finding.stops(is_first_deploy=is_first_deploy)]
+        self.warnings += [str(finding) for finding in findings if finding not in stopping]
         # The upgrade from machine format 3 must go through: until then, each deploy with it deletes the site's files.
-        if any(each.facts.generation and not each.facts.keeps_files for each in self._cluster.machines):
-            self._lasting += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
+        if any(node.facts.generation and not node.facts.keeps_files for node in self._cluster.machines):
+            self._lasting += [f"{found}\n\tLater deploys stop until you fix or silence this." for found in stopping]
         elif stopping:
             silenced = [*self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]
             self._needs_editing = True
@@ -253,9 +258,8 @@ class Clearance:
                 f"The checks have found problems. If one does not apply to your site, silence its id in "
                 f"{self._file.path.name}, like this: SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}"
             )
-            deploy = self._cluster.deploy
-            if not exists(deploy.environment_path(self._file.project)):
-                self.refusals.preface += f"\nIf you create {deploy.env_file}, add it to .gitignore."
+            if not self._has_env_file():
+                self.refusals.preface += f"\nIf you create {self._cluster.deploy.env_file}, add it to .gitignore."
 
     def check_secrets(self, *, has_consent: bool) -> None:
         """Name the variables that change, and ask before one is lost."""
@@ -264,16 +268,16 @@ class Clearance:
         deployed = self.deployed
         new = self.builder.site.environment
         console = self._console
-        name = self._cluster.deploy.env_file
-        key_names = [each for each, value in new.items() if value == self._secret_key]
+        env_file = self._cluster.deploy.env_file
+        key_names = [variable for variable, value in new.items() if value == self._secret_key]
         changed = deployed.changed(new)
         if self._secret_key == deployed.variables.get("SECRET_KEY", deployed.generated_key):
             # The owner has copied the machines' key into the file, as W116 advises.
-            changed = [each for each in changed if each in deployed.variables or each not in key_names]
+            changed = [name for name in changed if name in deployed.variables or name not in key_names]
         if changed:
-            console.note(f"{name} changes these variables: {', '.join(changed)}")
+            console.note(f"{env_file} changes these variables: {', '.join(changed)}")
         if losses := deployed.losses(new, key_names):
-            problem = f"{name} may be an old file. It would {'; and '.join(losses)}."
+            problem = f"{env_file} may be an old file. It would {'; and '.join(losses)}."
             if has_consent:
                 console.note(f"Warning: {problem}")
             elif self.refusals or not console.agrees(f"{problem}\nDeploy nevertheless"):

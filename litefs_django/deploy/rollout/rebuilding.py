@@ -38,6 +38,7 @@ def restored_moments(cluster: Cluster) -> dict[str, float]:
 
 
 def note_moments(cluster: Cluster, console: Console) -> None:
+    """Print the moment of each restored database, and what its loss of writes means."""
     moments = restored_moments(cluster)
     for file, moment in moments.items():
         what = "the database of the uploads and other shared files" if file == DIRECTORIES_DATABASE.name else file
@@ -58,6 +59,7 @@ def check_restored(cluster: Cluster, console: Console, release: Release, *, repl
 
 
 def _check_migrations(console: Console, found: dict[str, Any]) -> None:
+    """Compare the migrations in the result of `inspect_restored`. Ask if the checkout is older than the data."""
     if found["other_apps"]:
         console.note(
             f"Warning: the backup has tables of apps that this release lacks: {', '.join(found['other_apps'])}. Unless "
@@ -78,6 +80,7 @@ def _check_migrations(console: Console, found: dict[str, Any]) -> None:
 
 
 def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, has_consent: bool) -> None:
+    """Ask before the site starts with another SECRET_KEY. `has_same_key` is None if the backup does not show it."""
     if has_same_key is None:
         console.note(f"Warning: the backup does not show whether the site had this SECRET_KEY. {_COST_OF_NEW_KEY}")
         if not has_consent:
@@ -92,7 +95,7 @@ def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, ha
 
 
 def record_key(cluster: Cluster, console: Console, release: Release) -> None:
-    """Let a later rebuild recognise the key. A storage that fails must not stop the command."""
+    """Store a hash of SECRET_KEY in the backup, for a later rebuild. A failure only causes a warning."""
     try:
         cluster.wait_for_primary().task(release.id, "record_key")
     except DeployError as error:

@@ -18,15 +18,19 @@ from litefs_django.deploy.rollout.holding import await_server
 
 _ELECTION_TIMEOUT = 120.0  # seconds
 _START_TIMEOUT = 30.0
-_USUAL_ELECTION = 15.0
+_USUAL_ELECTION = 15.0  # the wait before a node is promoted by force
 
 
 def start_nodes(
     cluster: Cluster, console: Console, release: Release, *, is_new_cluster: bool, is_upgrade: bool = False
 ) -> None:
-    """A node starts with the release that it has. If it cannot, or in an upgrade, it takes this one, and is pinned."""
+    """Start the stopped nodes, and wait for a primary.
+
+    A node starts with the release that it has. If it cannot, or in an upgrade, it takes this one, and is pinned.
+    """
     stopped = _stopped_members(cluster)
-    survivors = [each for each in cluster.machines if each.facts.generation] if cluster.is_abandoning else []
+    survivors = [machine for machine in cluster.machines if cluster.is_abandoning and machine.facts.generation]
+    # The lost members would prevent a majority, so the survivors must then begin a new cluster.
     has_lost_members = bool(survivors) and (not cluster.status or not set(cluster.members) <= set(release.nodes))
 
     def start(machine: Machine) -> None:
@@ -35,7 +39,7 @@ def start_nodes(
             machine.change("restart")
         elif is_upgrade:
             machine.change("start_instead", release.id)
-        elif machine in survivors or not _starts(machine):
+        elif machine in survivors or not _try_restart(machine):
             console.note(f"{machine.name} starts with release {release.id}. It holds requests until a deploy succeeds.")
             machine.change("bootstrap" if machine in survivors and has_lost_members else "start_instead", release.id)
         machine.read_facts()
@@ -54,8 +58,8 @@ def start_nodes(
 
 
 def _stopped_members(cluster: Cluster) -> set[Machine]:
-    members = (each for each in cluster.machines if each.name in cluster.members)
-    return {each for each in members if each not in cluster.running or not each.facts.generation}
+    members = (machine for machine in cluster.machines if machine.name in cluster.members)
+    return {machine for machine in members if machine not in cluster.running or not machine.facts.generation}
 
 
 def check_lost(cluster: Cluster, survivor: Machine, remaining: Collection[str]) -> None:
@@ -71,26 +75,27 @@ def check_lost(cluster: Cluster, survivor: Machine, remaining: Collection[str]) 
         )
 
 
-def _starts(machine: Machine) -> bool:
+def _try_restart(machine: Machine) -> bool:
     """Restart the node. Return False if its release does not run."""
     if machine.facts.current not in machine.facts.releases:
         return False
     machine.change("restart")
+    # The wait ends with the first status or the first crash. A node that is only slow counts as started.
     outcome = wait_for(lambda: machine.read_status().get("lease") or machine.ask("has_crashed"), _START_TIMEOUT)
     return outcome != "yes"
 
 
 def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:
-    """If no node has all writes, choose the one with the most."""
+    """Wait for an election. If it fails, because no node has all writes, promote the one with the most."""
 
     def promote() -> bool:
         if cluster.primary is None and all(machine in cluster.running for machine in survivors):
             # This fails while the nodes do not vote yet.
             with suppress(DeployError):
                 cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
-        return cluster.is_healthy([])
+        return cluster.poll_health([])
 
-    if not wait_for(lambda: cluster.is_healthy([]), _USUAL_ELECTION):
+    if not wait_for(lambda: cluster.poll_health([]), _USUAL_ELECTION):
         wait_for(promote, _ELECTION_TIMEOUT)
 
 
@@ -102,4 +107,4 @@ def _wait_for_restore(cluster: Cluster, console: Console) -> None:
             raise DeployError(f"litefs_run does not start on {machine.name}.")
 
     cluster.each(wait, [machine for machine in cluster.running if not machine.is_witness])
-    cluster.wait_until_healthy([])
+    cluster.require_primary()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.intent import Intent
@@ -33,6 +34,7 @@ def can_forward_page(cluster: Cluster, release: Release) -> bool:
 
 
 def find_page_problem(machine: Machine, release: Release) -> str:
+    """Request CHECK_PATH on the machine. Return what is wrong with it, or ""."""
     return page_problem(partial(_status_of, machine, release), release.domain, release.check_path)
 
 
@@ -46,6 +48,7 @@ def needing_restart(machines: Sequence[Machine], release: Release) -> list[Machi
 
 
 def can_restart(cluster: Cluster, running: Sequence[Machine], machine: Machine) -> bool:
+    """Return True if the cluster keeps its majority without this machine. A single node has no choice."""
     return len(cluster.members) <= 1 or cluster.has_majority({*running} - {machine, *cluster.absent})
 
 
@@ -55,7 +58,7 @@ class Switch:
     def __init__(self, cluster: Cluster, console: Console, release: Release, intent: Intent) -> None:
         self._cluster = cluster
         self._console = console
-        self._release = release
+        self.release = release
         self._running = cluster.running
         self._intent = replace(intent, generation=cluster.generation)
         is_served = bool(self._running and cluster.generation) and all(map(self._is_serving, self._running))
@@ -66,12 +69,13 @@ class Switch:
             self._intent = replace(intent, generation=cluster.next_generation() + skipped)
 
     def _is_serving(self, machine: Machine) -> bool:
-        is_switched = (machine.facts.current, machine.facts.generation) == (self._release.id, self._intent.generation)
+        is_switched = (machine.facts.current, machine.facts.generation) == (self.release.id, self._intent.generation)
         return is_switched and (machine.is_witness or bool(machine.facts.serving))
 
     def begin(self) -> None:
+        """Store the intent, and give each machine the release's configuration."""
         self._cluster.store_intent(self._intent)
-        self._cluster.each(lambda machine: machine.change("configure", self._release.id))
+        self._cluster.each(lambda machine: machine.change("configure", self.release.id))
 
     def verify(self) -> None:
         """Check machines that are switched already. An earlier deploy may have ended because its page fails."""
@@ -84,7 +88,8 @@ class Switch:
 
         The `migrated` machines had no unapplied migration in the trial. The primary migrates anyway, for post_migrate.
         """
-        primary_first = primary_first or not can_forward_page(self._cluster, self._release)
+        # Normally the primary is last. But replicas cannot pass their check while it fails to serve the page.
+        primary_first = primary_first or not can_forward_page(self._cluster, self.release)
         machines = reversed(self._running) if primary_first else self._running
         for machine in machines:
             with self._console.step(f"Switching {machine.name}"):
@@ -106,12 +111,12 @@ class Switch:
             self._await(self._running)
 
     def _switch(self, machine: Machine, function: str = "switch_and_end_hold") -> None:
-        machine.change_and_read_facts(function, self._release.id, self._intent.previous, str(self._intent.generation))
+        machine.change_and_read_facts(function, *self._intent.switch_arguments)
 
     def complete(self, machines: Sequence[Machine]) -> None:
         """Start those of these machines that are not running, and restart the nodes that need it."""
         cluster = self._cluster
-        cluster.each(lambda each: each.change("publish_and_start_timers", str(self._intent.generation)), may_die=True)
+        cluster.each(lambda node: node.change("publish_and_start_timers", str(self._intent.generation)), may_die=True)
         stopped = [machine for machine in machines if machine not in self._running]
         self._start([machine for machine in stopped if machine.name in cluster.members])
         # A node accepts a new member only once it has started with that one in NODES.
@@ -119,8 +124,9 @@ class Switch:
         self._join([machine for machine in machines if machine.name not in cluster.members], stopped)
 
     def _join(self, new: Sequence[Machine], stopped: Sequence[Machine]) -> None:
+        """Start the nodes that are no members yet, and let them vote, unless they only read."""
         self._start([machine for machine in new if machine in stopped])
-        voters = [machine for machine in new if machine.name not in self._release.readers]
+        voters = [machine for machine in new if machine.name not in self.release.readers]
         for machine in voters:
             with self._console.step(f"Adding {machine.name} to the members"):
                 self._add_member(machine)
@@ -138,38 +144,40 @@ class Switch:
                 self._running += machines
 
     def _restart_changed(self) -> None:
+        """Restart the nodes whose litefs_run has other settings or packages than the release."""
         cluster = self._cluster
         cluster.each(Machine.read_facts, self._running, may_die=True)
-        changed = needing_restart(self._running, self._release)
+        changed = needing_restart(self._running, self.release)
         if any(machine.facts.has_other_lease for machine in changed):
             with self._console.step("Restarting all nodes at once, because they must have the same LEASE_TTL"):
-                cluster.each(lambda each: each.change("restart"), changed, may_die=True)
+                cluster.each(lambda node: node.change("restart"), changed, may_die=True)
                 self._await(changed)
             return
-        while True:
-            changed = [machine for machine in changed if machine not in cluster.absent]
-            if not changed:
-                return
-            # The primary restarts last.
-            machine = min(changed, key=lambda each: each is cluster.primary)
+        self._restart_one_by_one(changed)
+
+    def _restart_one_by_one(self, machines: list[Machine]) -> None:
+        cluster = self._cluster
+        # Each restart can lose a machine, or change the primary, which restarts last.
+        while machines := [machine for machine in machines if machine not in cluster.absent]:
+            machine = min(machines, key=lambda node: node is cluster.primary)
             if not can_restart(cluster, self._running, machine):
                 self._console.note(
-                    f"Warning: litefs_run was not restarted on {names(changed)}, because the cluster would lose its "
+                    f"Warning: litefs_run was not restarted on {names(machines)}, because the cluster would lose its "
                     "majority. It keeps its old settings and version. Deploy again when all machines are up."
                 )
                 return
             with self._console.step(f"Restarting {machine.name}"):
                 cluster.wait_until_healthy(self._running)
-                cluster.each(lambda each: each.change("restart"), [machine], may_die=True)
+                cluster.each(lambda node: node.change("restart"), [machine], may_die=True)
                 self._await([machine])
-            changed.remove(machine)
+            machines.remove(machine)
 
     def _add_member(self, machine: Machine) -> None:
         errors = []
 
         def add() -> bool:
             try:
-                machine.manage("litefs_members", f"--add={machine.name}", release=self._release.id)
+                machine.manage("litefs_members", f"--add={machine.name}", release=self.release.id)
             except Unreachable:
                 raise
             except DeployError as error:  # the node may not be connected yet
@@ -192,8 +200,8 @@ class Switch:
 
         self._cluster.each(await_start, machines, may_die=True)
         # Only now: a page that writes needs the primary's server, too.
-        ready = (*self._cluster.members, *self._release.readers)
-        servers = [each for each in machines if not each.is_witness and each.name in ready]
+        ready = (*self._cluster.members, *self.release.readers)
+        servers = [machine for machine in machines if not machine.is_witness and machine.name in ready]
         # The primary first: the first request may write for longer than a replica waits, as for Wagtail's thumbnails.
         for group in primary_and_replicas(self._cluster, servers):
             self._cluster.each(self._check_page, group, may_die=True)
@@ -211,7 +219,7 @@ class Switch:
             raise self._as_failure(witness, "does not vote")
 
     def _await_joining(self, machines: Sequence[Machine]) -> None:
-        """The others serve the release, so the failure of a further machine is no reason to roll back."""
+        """Like `_await`, but cause no rollback: the other machines serve the release."""
         try:
             self._await(machines)
         except NotServing as error:
@@ -222,11 +230,14 @@ class Switch:
             raise self._as_failure(machine, "does not start")
 
     def _check_page(self, machine: Machine) -> None:
-        if not wait_for(lambda: _status_of(machine, self._release, "/litefs/readiness").status == 200, _READY_TIMEOUT):
+        def is_ready() -> bool:
+            return _status_of(machine, self.release, "/litefs/readiness").status == HTTPStatus.OK
+
+        if not wait_for(is_ready, _READY_TIMEOUT):
             raise self._as_failure(machine, "does not become ready")
-        if problem := find_page_problem(machine, self._release):
+        if problem := find_page_problem(machine, self.release):
             raise self._as_failure(machine, problem)
 
     def _as_failure(self, machine: Machine, problem: str) -> NotServing:
         log = machine.ask("recent_log", "litefs-site", "80")
-        return NotServing(f"Log of {machine.name}:\n{log}\n\nRelease {self._release.id} {problem} on {machine.name}.")
+        return NotServing(f"Log of {machine.name}:\n{log}\n\nRelease {self.release.id} {problem} on {machine.name}.")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -57,7 +58,7 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
             found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page_arguments(release))
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe rehearsal has failed. No node was stopped.") from error
-    migrating.report(cluster, console, release, found)
+    migrating.report(cluster, console, release, from_json(migrating.Rehearsal, found))
 
 
 def stop_all(cluster: Cluster, console: Console) -> None:
@@ -81,4 +82,4 @@ def resume(cluster: Cluster, console: Console, machines: Sequence[Machine]) -> N
     """Start the old nodes again. Call this only if no new one has opened their data."""
     with console.step("Starting the nodes with their old release again"):
         cluster.each(lambda machine: machine.change("restart"), machines, may_die=True)
-        cluster.wait_until_healthy([])
+        cluster.require_primary()

@@ -1,4 +1,7 @@
-"""Reports the files that the site has written and no longer sees, and brings old uploads into the database."""
+"""Takes care of the files that the site has written into its releases (on_machine/site_files/DESIGN.md).
+
+Old uploads go into the database. The owner gets a list of the other files that the site no longer sees.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 
+_EXAMPLES = 3  # file names in a message
 _KINDS = {
     "release": f"moved to {layout.STATE}/rescued when that release is removed",
     "rescued": "rescued from a removed release",
@@ -37,8 +41,9 @@ class Survey:
         self.has_uploads = bool(found.get("has_uploads"))
 
 
-def handle(cluster: Cluster, console: Console, release: Release, surveys: Mapping[Machine, Survey]) -> list[str]:
-    """Return the problems that visitors notice."""
+def clean(cluster: Cluster, console: Console, release: Release) -> list[str]:
+    """Remove unused releases, but keep the files that the site has written. Return the problems for visitors."""
+    surveys = cluster.each(lambda machine: Survey(machine.change_files("clean")), may_die=True)
     for machine, survey in surveys.items():
         for problem in survey.problems:
             console.note(f"Warning: on {machine.name}: {problem}")
@@ -70,7 +75,7 @@ def _describe(cluster: Cluster, surveys: Mapping[Machine, Survey]) -> Iterator[s
             examples = _examples(group["examples"], count)
             yield f"  {machine.name}: {_files(count)} in {where} ({_KINDS[group['kind']]}): {examples}"
             wanted.update(group["directories"])
-    missing = sorted(each for each in wanted.difference(named) if each.isprintable())
+    missing = sorted(path for path in wanted.difference(named) if path.isprintable())
     if missing:
         yield "If the site needs them, add this to the machines' settings, and deploy again:"
         yield f'  LITEFS_DEPLOY["DIRECTORIES"] = {json.dumps([*named, *missing], ensure_ascii=False)}'
@@ -79,8 +84,8 @@ def _describe(cluster: Cluster, surveys: Mapping[Machine, Survey]) -> Iterator[s
 
 
 def _import_uploads(cluster: Cluster, console: Console, release: Release, sources: Sequence[Machine]) -> None:
-    cluster.wait_until_healthy([])
-    primary = cluster.wait_for_primary()
+    """Send the old uploads of each of these machines to the primary, which stores them in the database."""
+    primary = cluster.require_primary()
     _share_ledger(cluster)
     for machine in sources:
         machine.install_site_files()
@@ -96,20 +101,24 @@ def _import_uploads(cluster: Cluster, console: Console, release: Release, source
                 f"originals move to {layout.STATE}/rescued or {layout.STATE}/directories, where you can delete them."
             )
         if conflicts := found["conflicts"]:
+            examples = _examples(conflicts[:_EXAMPLES], len(conflicts))
             console.note(
                 f"Warning: did not import {_files(len(conflicts))} from {release.uploads}/ on {machine.name}, because "
-                f"the database has a different file with the same name: {_examples(conflicts[:3], len(conflicts))}"
+                f"the database has a different file with the same name: {examples}"
             )
         if found["errors"]:
             console.note(f"Warning: the next deploy tries these uploads of {machine.name} again:\n{found['errors']}")
 
 
 def _share_ledger(cluster: Cluster) -> None:
-    """Give each machine all entries: one that was absent may have a copy of a file that the site has deleted since."""
+    """Give each machine the others' records of imported uploads.
+
+    A machine that was absent may have a copy of a file that the site has deleted since.
+    """
 
     def update(entries: Mapping[str, bool]) -> dict[str, bool]:
         data = json.dumps(entries).encode()
-        found = cluster.each(lambda each: each.change_files("site_files", "update_ledger", data=data), may_die=True)
+        found = cluster.each(lambda node: node.change_files("site_files", "update_ledger", data=data), may_die=True)
         return {key: value for text in found.values() for key, value in json.loads(text).items()}
 
     all_entries = update({})

@@ -12,7 +12,7 @@ import pytest
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.rollout import migrating, rollback
+from litefs_django.deploy.rollout import migrating, way_back
 
 FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": {}, "are_additions": False}
 FIGURES = {"is_measured": True, "seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
@@ -81,11 +81,11 @@ def test_the_release_that_unapplies_must_have_the_later_migrations() -> None:
         "failed": {"names": ["a.0003", "a.0002"]},
     }
     primary = Mock(task=lambda id, *arguments, **options: plans[id])
-    assert rollback._find_way_back(primary.task, ["failed", "good"], [], "old").source == "failed"
+    assert way_back.find_way_back(primary.task, ["failed", "good"], [], "old").source == "failed"
     with pytest.raises(
         DeployError, match=r"not possible: release good lacks a\.0003, .* or use `litefs_deploy restore`"
     ):
-        rollback._find_way_back(primary.task, ["good"], [], "old")
+        way_back.find_way_back(primary.task, ["good"], [], "old")
 
 
 @pytest.mark.slow

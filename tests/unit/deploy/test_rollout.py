@@ -90,10 +90,10 @@ def test_a_dead_machine_is_one_problem_of_the_status(rules: list[Rule], monkeypa
 def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, console = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock()), MagicMock()
     cluster.status = {"problems": [asdict(Rule.OVERLOADED.problem("It is overloaded."))]}
-    monkeypatch.setattr(cluster, "is_healthy", lambda machines: True)
+    monkeypatch.setattr(cluster, "poll_health", lambda machines: True)
     monkeypatch.setattr(cluster, "mark_as_done", Mock())
     monkeypatch.setattr(final_check, "open_to_visitors", Mock())
-    monkeypatch.setattr("litefs_django.deploy.rollout.installing.clean", lambda *_: [])
+    monkeypatch.setattr("litefs_django.deploy.rollout.written_files.clean", lambda *_: [])
     monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_, **options: ([], []))
     monkeypatch.setattr(final_check, "_OLD_CONNECTIONS", 0)
     final_check.finish(cluster, console, Mock(workers=[], other_domains=[]))
@@ -107,7 +107,7 @@ def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: p
     steps = MagicMock()
     steps.time.monotonic.return_value = 0
     steps.health.visit_site.return_value = ([], [])
-    for name in ("time", "health", "installing", "open_to_visitors", "settle", "wait_for_records"):
+    for name in ("time", "health", "written_files", "open_to_visitors", "settle", "wait_for_records"):
         monkeypatch.setattr(final_check, name, getattr(steps, name))
     final_check.finish(MagicMock(list_problems=Mock(return_value="")), MagicMock(), MagicMock())
     order = [call[0] for call in steps.mock_calls]
@@ -117,9 +117,9 @@ def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: p
 
 def test_a_lasting_problem_causes_no_wait() -> None:
     cluster = Mock(absent={}, problems=[Rule.SCHEDULE_FAILED.problem(""), Rule.NO_STANDBY.problem("")])
-    cluster.is_healthy.side_effect = lambda machines: cluster.is_healthy.call_count == 1 or cluster.problems.pop()
+    cluster.poll_health.side_effect = lambda machines: cluster.poll_health.call_count == 1 or cluster.problems.pop()
     final_check.settle(cluster)
-    assert cluster.is_healthy.call_count == 2
+    assert cluster.poll_health.call_count == 2
 
 
 def test_the_account_of_a_late_certificate_is_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
-from litefs_django.deploy.rollout import first_data, installing
+from litefs_django.deploy.rollout import first_data, written_files
 from tests.unit.database import django_db_setup
 from tests.unit.deploy.checkout import FIRST, Checkout
 from tests.unit.deploy.disk import Disk, read, write
@@ -58,7 +58,7 @@ class Disks(Cluster):
         pass
 
     def clean(self) -> str:
-        installing.clean(self, self.console, RELEASE)
+        written_files.clean(self, self.console, RELEASE)
         return self.output.getvalue()
 
 
@@ -100,7 +100,7 @@ def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatc
     disk.install("new", uploads="media")
     disk.switch("new", "old")
     monkeypatch.setattr(cluster, "wait_until_healthy", Mock(side_effect=DeployError("There is no primary.")))
-    (problem,) = installing.clean(cluster, cluster.console, RELEASE)
+    (problem,) = written_files.clean(cluster, cluster.console, RELEASE)
     assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
 
 
