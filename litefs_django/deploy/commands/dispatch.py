@@ -1,6 +1,7 @@
 """Runs the function of a subcommand, or of a deploy.
 
-Like the `handle` of a Django command, each function gets all options, and names its own ones as keywords.
+Like the `handle` of a Django command, each function gets all options, and names its own ones as keywords. Its
+first parameter is positional, because one of the options is called `deployment`, too.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ def run(console: Console, options: dict[str, Any], project: Path) -> None:
         with interrupting_on_sigterm(), tempfile.TemporaryDirectory() as temporary:
             file = choose_deployment(project, options["deployment"])
             first = _first_arguments(options)
-            site = Deployment(file, first, console, Path(temporary).resolve(), is_named=bool(options["deployment"]))
-            FUNCTIONS[word](site, **options)
+            directory = Path(temporary).resolve()
+            deployment = Deployment(file, first, console, directory, is_named=bool(options["deployment"]))
+            FUNCTIONS[word](deployment, **options)
     except Terminated:
         raise CommandError(describe_interruption(console), returncode=143) from None
     except KeyboardInterrupt:
@@ -81,112 +83,114 @@ def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
     return FirstArguments(**values)
 
 
-def _deploy(site: Deployment, *, dry_run: bool, **options: Any) -> None:
+def _deploy(deployment: Deployment, /, *, dry_run: bool, **options: Any) -> None:
     choices = Choices(**{field.name: options[field.name] for field in fields(Choices)})
     if dry_run:
-        shipping.plan(site, choices)
+        shipping.plan(deployment, choices)
     else:
-        shipping.deploy(site, choices)
+        shipping.deploy(deployment, choices)
 
 
-def _status(site: Deployment, **options: Any) -> None:
-    _exit_on_failure(status.show_status(site.cluster, site.console))
+def _status(deployment: Deployment, /, **options: Any) -> None:
+    _exit_on_failure(status.show_status(deployment.cluster, deployment.console))
 
 
-def _logs(site: Deployment, *, node: str | None, **options: Any) -> None:
+def _logs(deployment: Deployment, /, *, node: str | None, **options: Any) -> None:
     selection = logs.Selection.parse(options["since"], options["until"], options["lines"])
-    logs.show_logs(site.cluster, site.console, node, selection, follows=sys.stdout.isatty())
+    logs.show_logs(deployment.cluster, deployment.console, node, selection, follows=sys.stdout.isatty())
 
 
-def _manage(site: Deployment, *, command: list[str], node: str | None, **options: Any) -> None:
-    _exit_on_failure(managing.manage(site.cluster, command, node))
+def _manage(deployment: Deployment, /, *, command: list[str], node: str | None, **options: Any) -> None:
+    _exit_on_failure(managing.manage(deployment.cluster, command, node))
 
 
-def _rollback(site: Deployment, *, dry_run: bool, replace_secrets: bool, **options: Any) -> None:
+def _rollback(deployment: Deployment, /, *, dry_run: bool, replace_secrets: bool, **options: Any) -> None:
     if dry_run:
-        site.check_rollback(None)
-        print_plan(site.cluster, site.console, plan_rollback(site.cluster, site.temporary))
+        deployment.check_rollback(None)
+        print_plan(deployment.cluster, deployment.console, plan_rollback(deployment.cluster, deployment.temporary))
         return
-    with site.locks() as stack:
-        site.check_rollback(stack)
-        roll_back(site.cluster, site.console, site.temporary, replaces_secrets=replace_secrets)
+    with deployment.locks() as stack:
+        deployment.check_rollback(stack)
+        roll_back(deployment.cluster, deployment.console, deployment.temporary, replaces_secrets=replace_secrets)
 
 
-def _restore(site: Deployment, *, moment: str, dry_run: bool, replace_secrets: bool, **options: Any) -> None:
+def _restore(deployment: Deployment, /, *, moment: str, dry_run: bool, replace_secrets: bool, **options: Any) -> None:
+    cluster = deployment.cluster
     if dry_run:
-        site.check_operation("restore", None)
-        restore = Restore(site.cluster, site.console, moment, site.temporary)
-        print_plan(site.cluster, site.console, plan_restore(site.cluster, restore, site.temporary))
+        deployment.check_operation("restore", None)
+        restore = Restore(cluster, deployment.console, moment, deployment.temporary)
+        print_plan(cluster, deployment.console, plan_restore(cluster, restore, deployment.temporary))
         return
     choice = [f"--{name}={options[name]}" for name in ("deployment", "settings") if options[name]]
-    with _maintenance(site, "restore"):
-        Restore(site.cluster, site.console, moment, site.temporary, choice).run(replaces_secrets=replace_secrets)
+    with _maintenance(deployment, "restore"):
+        restore = Restore(cluster, deployment.console, moment, deployment.temporary, choice)
+        restore.run(replaces_secrets=replace_secrets)
 
 
-def _download(site: Deployment, *, path: str, **options: Any) -> None:
-    with site.locked("download"):
+def _download(deployment: Deployment, /, *, path: str, **options: Any) -> None:
+    with deployment.locked("download"):
         if path:
-            download.download(site.cluster, site.console, Path(path))
+            download.download(deployment.cluster, deployment.console, Path(path))
         else:
-            download.download_for_development(site.cluster, site.console, site.project)
+            download.download_for_development(deployment.cluster, deployment.console, deployment.project)
 
 
-def _shrink(site: Deployment, *, alias: str, **options: Any) -> None:
-    with _maintenance(site, "shrink"):
-        shrinking.shrink(site.cluster, site.console, alias or "default")
+def _shrink(deployment: Deployment, /, *, alias: str, **options: Any) -> None:
+    with _maintenance(deployment, "shrink"):
+        shrinking.shrink(deployment.cluster, deployment.console, alias or "default")
 
 
-def _move_uploads(site: Deployment, *, replace_secrets: bool, **options: Any) -> None:
-    shipping.move_uploads(site, Choices(replace_secrets=replace_secrets))
+def _move_uploads(deployment: Deployment, /, *, replace_secrets: bool, **options: Any) -> None:
+    shipping.move_uploads(deployment, Choices(replace_secrets=replace_secrets))
 
 
-def _secret_key(site: Deployment, **options: Any) -> None:
-    site.console.note(getting_secrets.read_secret_key(site.cluster))
+def _secret_key(deployment: Deployment, /, **options: Any) -> None:
+    deployment.console.note(getting_secrets.read_secret_key(deployment.cluster))
 
 
-def _get_secrets(site: Deployment, **options: Any) -> None:
-    getting_secrets.get_secrets(site.cluster, site.console, site.project)
+def _get_secrets(deployment: Deployment, /, **options: Any) -> None:
+    getting_secrets.get_secrets(deployment.cluster, deployment.console, deployment.project)
 
 
-def _stop(site: Deployment, *, name: str, **options: Any) -> None:
-    with site.locked("stop"):
-        nodes.stop(site.cluster, site.console, name)
+def _stop(deployment: Deployment, /, *, name: str, **options: Any) -> None:
+    with deployment.locked("stop"):
+        nodes.stop(deployment.cluster, deployment.console, name)
 
 
-def _restart(site: Deployment, *, name: str, **options: Any) -> None:
-    with _maintenance(site, "restart"):
-        nodes.restart(site.cluster, site.console, name)
+def _restart(deployment: Deployment, /, *, name: str, **options: Any) -> None:
+    with _maintenance(deployment, "restart"):
+        nodes.restart(deployment.cluster, deployment.console, name)
 
 
-def _resync(site: Deployment, *, name: str, **options: Any) -> None:
-    with _maintenance(site, "resync"):
-        nodes.resync(site.cluster, site.console, name)
+def _resync(deployment: Deployment, /, *, name: str, **options: Any) -> None:
+    with _maintenance(deployment, "resync"):
+        nodes.resync(deployment.cluster, deployment.console, name)
 
 
-def _replace(site: Deployment, *, names: list[str], **options: Any) -> None:
-    replacing.replace_machines(site, list(dict.fromkeys(names)))
+def _replace(deployment: Deployment, /, *, names: list[str], **options: Any) -> None:
+    replacing.replace_machines(deployment, list(dict.fromkeys(names)))
 
 
-def _remove(site: Deployment, *, names: list[str], **options: Any) -> None:
-    removing.remove(site, list(dict.fromkeys(names)))
+def _remove(deployment: Deployment, /, *, names: list[str], **options: Any) -> None:
+    removing.remove(deployment, list(dict.fromkeys(names)))
     if options["update_requirements"]:
-        _deploy(site.reloaded(), **options)
+        _deploy(deployment.reloaded(), **options)
 
 
-def _upgrade_os(site: Deployment, **options: Any) -> None:
-    with _maintenance(site, "upgrade-os"):
-        upgrade_os.update(site.cluster, site.console)
+def _upgrade_os(deployment: Deployment, /, **options: Any) -> None:
+    with _maintenance(deployment, "upgrade-os"):
+        upgrade_os.update(deployment.cluster, deployment.console)
 
 
-def _change_cluster_secret(site: Deployment, **options: Any) -> None:
-    with _maintenance(site, "change-cluster-secret"):
-        cluster_secret.change(site.cluster, site.console)
+def _change_cluster_secret(deployment: Deployment, /, **options: Any) -> None:
+    with _maintenance(deployment, "change-cluster-secret"):
+        cluster_secret.change(deployment.cluster, deployment.console)
 
 
-def _abandon_lost(site: Deployment, **options: Any) -> None:
-    removing.abandon_lost(site)
+def _abandon_lost(deployment: Deployment, /, **options: Any) -> None:
+    removing.abandon_lost(deployment)
     if options["update_requirements"]:
-        _deploy(site.reloaded(), **options)
+        _deploy(deployment.reloaded(), **options)
 
 
 FUNCTIONS: dict[str, Callable[..., None]] = {
@@ -213,12 +217,12 @@ FUNCTIONS: dict[str, Callable[..., None]] = {
 
 
 @contextmanager
-def _maintenance(site: Deployment, word: str) -> Iterator[None]:
+def _maintenance(deployment: Deployment, word: str) -> Iterator[None]:
     """Lock the machines for a subcommand that should leave all nodes running. Afterwards, report their health."""
-    with site.locked(word):
+    with deployment.locked(word):
         yield
-        settle(site.cluster)
-        code = status.show_status(site.cluster, site.console, is_brief=True)
+        settle(deployment.cluster)
+        code = status.show_status(deployment.cluster, deployment.console, is_brief=True)
     _exit_on_failure(code)
 
 

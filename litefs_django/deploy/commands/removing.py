@@ -8,7 +8,6 @@ from dataclasses import replace
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
-from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
@@ -25,36 +24,36 @@ from litefs_django.deploy.rollout.starting import check_lost, start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 
 
-def remove(site: Deployment, names: Sequence[str]) -> None:
+def remove(deployment: Deployment, names: Sequence[str]) -> None:
     """Take these machines out of the cluster, of the settings, and of the deployed release."""
-    if set(site.cluster.deploy.data_nodes) <= set(names):
+    if set(deployment.cluster.deploy.data_nodes) <= set(names):
         raise DeployError(
             f"{names[-1]} is the last machine with data. To shut the site down, get its data with "
             "`litefs_deploy download`, and turn the machine off."
         )
-    file, remaining = _settings_without(site, names)
-    with site.locks() as stack:
-        with site.console.step("Checking the machines"):
-            preflight.check_upgraded(preflight.connect_to_deployed(site.cluster, stack))
-        _check_owners(site.cluster, remaining)
-        _Removal(site, file, remaining).remove(names)
+    file, remaining = _settings_without(deployment, names)
+    with deployment.locks() as stack:
+        with deployment.console.step("Checking the machines"):
+            preflight.check_upgraded(preflight.connect_to_deployed(deployment.cluster, stack))
+        _check_owners(deployment.cluster, remaining)
+        _Removal(deployment, file, remaining).remove(names)
 
 
-def abandon_lost(site: Deployment) -> None:
+def abandon_lost(deployment: Deployment) -> None:
     """Give up the machines that do not answer, if they are a majority, and continue with the deployed release."""
-    with site.locks() as stack:
-        with site.console.step("Checking the machines"):
-            preflight.check_upgraded(preflight.connect_to_deployed(site.cluster, stack))
-        file, remaining = _settings_without(site, find_lost(site.cluster))
-        _check_owners(site.cluster, remaining)
-        _Removal(site, file, remaining).abandon_lost()
+    with deployment.locks() as stack:
+        with deployment.console.step("Checking the machines"):
+            preflight.check_upgraded(preflight.connect_to_deployed(deployment.cluster, stack))
+        file, remaining = _settings_without(deployment, find_lost(deployment.cluster))
+        _check_owners(deployment.cluster, remaining)
+        _Removal(deployment, file, remaining).abandon_lost()
 
 
-def _settings_without(site: Deployment, names: Sequence[str]) -> tuple[SettingsFile, DeploySettings]:
+def _settings_without(deployment: Deployment, names: Sequence[str]) -> tuple[SettingsFile, DeploySettings]:
     """Return the text and the values of the settings without these machines. The file is not written yet."""
-    file = replace(site.file, text=without_machines(site.file.text, names))
-    remaining = file.load(site.checkout)[0]
-    if set(remaining.machines) != set(site.cluster.deploy.machines) - set(names):
+    file = replace(deployment.file, text=without_machines(deployment.file.text, names))
+    remaining, _ = file.load(deployment.checkout)
+    if set(remaining.machines) != set(deployment.cluster.deploy.machines) - set(names):
         raise DeployError(
             f'{file.path.name} computes its machines, so this command cannot remove one. Write "MACHINES" in '
             "LITEFS_DEPLOY as a plain dictionary."
@@ -110,11 +109,11 @@ def check_voters(cluster: Cluster, names: Sequence[str]) -> None:
 class _Removal:
     """The steps on the locked machines. `file` and `remaining` are the settings without those that leave."""
 
-    def __init__(self, site: Deployment, file: SettingsFile, remaining: DeploySettings) -> None:
-        self._site = site
-        self._cluster = cluster = site.cluster
-        self._console = site.console
-        self._dns = DnsSetup(cluster, site.console, site.project)
+    def __init__(self, deployment: Deployment, file: SettingsFile, remaining: DeploySettings) -> None:
+        self._deployment = deployment
+        self._cluster = cluster = deployment.cluster
+        self._console = deployment.console
+        self._dns = DnsSetup(cluster, deployment.console, deployment.project)
         self._file = file
         self._remaining = remaining
         self._history = history = History(cluster)
@@ -129,6 +128,7 @@ class _Removal:
         self._previous = last.previous if self._continues else history.plan(history.deployed).previous
 
     def remove(self, names: Sequence[str]) -> None:
+        """Ask the owner, end the memberships, and switch to the release without these nodes."""
         cluster = self._cluster
         last = self._history.last
         known = [*cluster.deploy.machines, *self._nodes]
@@ -151,16 +151,17 @@ class _Removal:
         for name in names:
             with self._console.step(f"Removing {name} from the cluster"):
                 self._end_membership(name, names)
-        self._site.replace_settings(self._file)
+        self._deployment.replace_settings(self._file)
         self._switch(self._install(), "remove", names)
 
     def abandon_lost(self) -> None:
+        """Ask the owner, and start the survivors as a cluster of their own."""
         cluster = self._cluster
         console = self._console
         survivors = [machine for machine in cluster.data_nodes if machine.facts.generation]
         if cluster.primary is None:
             check_lost(cluster, survivors[0], self._remaining.machines)
-            environment_file = self._remaining.environment_path(self._site.project)
+            environment_file = self._remaining.environment_path(self._deployment.project)
             if warning := describe_survivors(cluster, self._history.deployed, environment_file):
                 console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
@@ -174,7 +175,7 @@ class _Removal:
             self._check_only_leaving([])
         if not self._history.has_unsettled_data:
             self._begin("abandon-lost")
-        self._site.replace_settings(self._file)
+        self._deployment.replace_settings(self._file)
         cluster.is_abandoning = True
         release = self._install()
         if cluster.primary is None:
@@ -211,13 +212,12 @@ class _Removal:
                 f'LITEFS_DEPLOY["MACHINES"] lacks {missing[0]}. Update this checkout, or use `litefs_deploy remove`.'
             )
 
-    def _plan(self, target: str, action: str, names: Sequence[str]) -> Intent:
-        return self._history.plan(target, self._previous, action=action, values=names)
-
     def _begin(self, action: str, names: Sequence[str] = ()) -> None:
         """Store the intent before the first change, so that the status reports an interruption."""
-        intent = self._plan(self._history.deployed, action, names)
-        self._cluster.store_intent(replace(intent, generation=self._cluster.next_generation()))
+        history = self._history
+        generation = self._cluster.next_generation()
+        intent = history.plan(history.deployed, self._previous, action=action, values=names, generation=generation)
+        self._cluster.store_intent(intent)
 
     def _end_membership(self, name: str, names: Sequence[str]) -> None:
         """Remove a member, and stop its node. Its Caddy passes visitors on until the machine is turned off."""
@@ -243,13 +243,14 @@ class _Removal:
         with self._console.step("Checking the remaining machines"):
             preflight.check_machines(cluster)
         installing.claim_machines(cluster, installing.cluster_secrets(cluster), set(self._nodes) - set(remaining))
-        directory = self._site.temporary
+        directory = self._deployment.temporary
         release = installing.install_stored(cluster, self._console, self._history.deployed, directory, remaining)
         self._dns.update_machines(release)
         return release
 
     def _switch(self, release: Release, action: str, names: Sequence[str] = ()) -> None:
-        switch = Switch(self._cluster, self._console, release, self._plan(release.id, action, names))
+        intent = self._history.plan(release.id, self._previous, action=action, values=names)
+        switch = Switch(self._cluster, self._console, release, intent)
         switch.begin()
         if switch.is_needed:
             switch.one_by_one()

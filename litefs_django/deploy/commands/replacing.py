@@ -20,28 +20,28 @@ from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.switching import Switch
 
 
-def replace_machines(site: Deployment, names: Sequence[str]) -> None:
+def replace_machines(deployment: Deployment, names: Sequence[str]) -> None:
     """Set up the machines of these names with the deployed release."""
-    with site.locks() as stack:
-        with site.console.step("Checking the machines"):
-            site.cluster.connect(stack)
-            _check_replacement(site.cluster, site.console, names)
-            preflight.check_upgraded(site.cluster.machines)
-        site.note_machines("Start it, or replace it, too.")
-        _set_up(site, names)
+    with deployment.locks() as stack:
+        with deployment.console.step("Checking the machines"):
+            deployment.cluster.connect(stack)
+            _check_replacement(deployment.cluster, deployment.console, names)
+            preflight.check_upgraded(deployment.cluster.machines)
+        deployment.note_machines("Start it, or replace it, too.")
+        _set_up(deployment, names)
 
 
-def _set_up(site: Deployment, names: Sequence[str]) -> None:
-    cluster = site.cluster
-    console = site.console
+def _set_up(deployment: Deployment, names: Sequence[str]) -> None:
+    cluster = deployment.cluster
+    console = deployment.console
     history = History(cluster)
     for machine in map(cluster.find, names):
         if machine.facts.generation and history.last.is_done:
             console.note(f"Warning: {machine} is not a new machine. Check its address in MACHINES.")
     console.note(f"The site keeps release {history.deployed}, with its code and its secrets.")
     installing.claim_machines(cluster, installing.cluster_secrets(cluster))
-    release = installing.install_stored(cluster, console, history.deployed, site.temporary)
-    dns = DnsSetup(cluster, console, site.project)
+    release = installing.install_stored(cluster, console, history.deployed, deployment.temporary)
+    dns = DnsSetup(cluster, console, deployment.project)
     dns.update_machines(release)
     switch = Switch(cluster, console, release, history.plan(release.id, action="replace", values=names))
     switch.begin()
@@ -74,6 +74,7 @@ def _check_replacement(cluster: Cluster, console: Console, names: Sequence[str])
 
 
 def _check_new_machines(cluster: Cluster, names: Sequence[str]) -> None:
+    """Raise DeployError unless each name is that of a machine that answers."""
     for machine, error in cluster.absent.items():
         if machine.name in names:
             raise DeployError(

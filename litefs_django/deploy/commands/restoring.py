@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.commands.undoing import describe_undo
+from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -22,6 +24,9 @@ from litefs_django.deploy.rollout.moving_uploads import UploadMove, hidden_direc
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
+
+_BACKUP_TIMEOUT = 30  # seconds
+_KEPT = layout.STATE / "litefs/replaced"
 
 
 class Restore:
@@ -40,7 +45,7 @@ class Restore:
         self._install = partial(installing.install_stored, cluster, console, directory=temporary)
         self.primary = cluster.require_primary()
         self._history = history = History(cluster)
-        self.last = last = history.last
+        self.last = last = history.last  # the operation before this command
         if history.is_removing:
             raise DeployError("`litefs_deploy restore` cannot run while another command is unfinished.")
         assert cluster.newest is not None
@@ -53,7 +58,7 @@ class Restore:
         self.needs_only_switch = continues and (history.is_switched or not last.changes_data)
         if continues:
             self.moment = last.moment
-            self._earlier = last.target
+            self._earlier = last.target  # the candidate for data from before the current release
         else:
             self.moment = typed
             self._earlier = self._previous
@@ -65,7 +70,7 @@ class Restore:
             return ""
         return self._earlier if installing.can_run(self._cluster, self._earlier, nodes) else ""
 
-    def run(self, *, replaces_secrets: bool = False) -> None:
+    def run(self, *, replaces_secrets: bool) -> None:
         """Replace the data, unless an earlier run has, and bring all machines to the release that fits it."""
         cluster = self._cluster
         is_continued = self.needs_only_switch
@@ -181,7 +186,7 @@ class Restore:
             console.note(f"Warning: {sentence}")
 
     def _record_undo(self) -> None:
-        """Store the moment for the undo, and wait until its second has ended.
+        """Wait until the primary's current second has ended, and store it as the moment for the undo.
 
         A restore can select only whole seconds, so the import must begin in a later second than the last write.
         """
@@ -204,6 +209,34 @@ class Restore:
                 return older, ""
         note(f"Warning: release {current.id} will apply its later migrations to this data again.")
         return current, self._previous
+
+
+def describe_undo(primary: Machine, intent: Intent, options: Sequence[str]) -> str:
+    """Return the advice that undoes a restore (DESIGN.md, "The undo of a restore")."""
+    copies = f"The machine that was the primary keeps the replaced data in {_KEPT}, for litefs_import."
+    if not intent.undo_second:
+        return f"Warning: the moment that undoes this restore was not recorded. {copies}"
+    moment = datetime.fromtimestamp(intent.undo_second, UTC).isoformat(" ")
+    command = shlex.join(["manage.py", "litefs_deploy", "restore", moment, *options])
+    arguments = {"second": intent.undo_second, "databases": intent.databases, "timeout": _BACKUP_TIMEOUT}
+    try:
+        found = primary.ask_task(intent.target, "check_undo", **arguments)
+    except DeployError as error:  # also for machine format 10, which lacks the task
+        return f"Warning: the undo of this restore was not checked. {copies} Or try: {command}\n{error}"
+    if found["error"]:
+        return (
+            f"Warning: the backup cannot undo this restore now: {found['error']} {copies} If the backup catches up, "
+            f"try: {command}"
+        )
+    if found["unproved"]:
+        return (
+            f"Warning: an undo from the backup may lack the last writes to {', '.join(found['unproved'])}. {copies} "
+            f"The nearest undo is: {command}"
+        )
+    if found["migrations"]:
+        migrations = ", ".join(sorted(set(found["migrations"])))
+        return f"To undo this restore, first deploy code with the migrations {migrations}. Then run: {command}"
+    return f"To undo this restore, and all writes after it, run: {command}"
 
 
 def _fits(machine: Machine, release: str) -> bool:

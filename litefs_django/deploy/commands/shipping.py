@@ -30,122 +30,123 @@ from litefs_django.deploy.rollout.prechecks import Clearance
 _ARCHIVE = "release.tar.gz"
 
 
-def deploy(site: Deployment, choices: Choices) -> None:
+def deploy(deployment: Deployment, choices: Choices) -> None:
     """Deploy the checkout. No machine changes until all checks have passed, and the owner has agreed."""
-    cluster = site.cluster
-    with site.locks() as stack:
-        clearance = _check(site, stack, replaces_secrets=choices.replace_secrets)
+    cluster = deployment.cluster
+    with deployment.locks() as stack:
+        clearance = _check(deployment, stack, replaces_secrets=choices.replace_secrets)
         builder = clearance.builder
         with clearance.refusals.collecting():
-            data = _find_data(site, builder.site, choices.copy_data) if builder else None
-        _save_new_settings(site, clearance)
+            data = _find_data(deployment, builder.site, choices.copy_data) if builder else None
+        _save_new_settings(deployment, clearance)
         clearance.report(shows_all=False)
         clearance.refusals.raise_if_any()
         assert builder is not None
 
-        site.note_machines()
-        replacing.check_deploy(cluster, site.console)
+        deployment.note_machines()
+        replacing.check_deploy(cluster, deployment.console)
         clearance.dns.announce()
         clearance.dns.confirm()
         copies_data = choices.copy_data
         if data is not None and copies_data is None:
-            copies_data = site.console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
+            copies_data = deployment.console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
         clearance.dns.prove()
 
         secrets = installing.cluster_secrets(cluster)
-        release = _pack(site, clearance, secrets, choices)
+        release = _pack(deployment, clearance, secrets, choices)
         if clearance.deployed_release is not None:
-            check_sharing(cluster, site.console, clearance.deployed_release, release, "Deploy nevertheless")
+            check_sharing(cluster, deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
         installing.claim_machines(cluster, secrets)
-        backup = redacted(site.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
+        backup = redacted(deployment.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
         shipment = Shipment(
             release=release,
-            archive=site.temporary / _ARCHIVE,
+            archive=deployment.temporary / _ARCHIVE,
             site=builder.site,
             dns=clearance.dns,
             data=data if copies_data else None,
             backup=backup if "backup" in builder.site.extras else None,
-            is_new_site=site.is_new_site,
+            is_new_site=deployment.is_new_site,
         )
-        Rollout(cluster, site.console, site.temporary, shipment, choices).deploy()
+        Rollout(cluster, deployment.console, deployment.temporary, shipment, choices).deploy()
 
 
-def plan(site: Deployment, choices: Choices) -> None:
+def plan(deployment: Deployment, choices: Choices) -> None:
     """Run the checks of a deploy without the lock, and print its plan."""
-    cluster = site.cluster
-    clearance = _check(site, None, replaces_secrets=True)
+    cluster = deployment.cluster
+    clearance = _check(deployment, None, replaces_secrets=True)
     builder = clearance.builder
-    if builder is not None and site.console.verbosity > 1:
-        _print_files(site, builder)
+    if builder is not None and deployment.console.verbosity > 1:
+        _print_files(deployment, builder)
     clearance.report(shows_all=True)
     if clearance.refusals:
-        if not site.is_saved and clearance.needs_settings_file:
-            site.console.note(
+        if not deployment.is_saved and clearance.needs_settings_file:
+            deployment.console.note(
                 "A dry run writes no file. Run the command without --dry-run to get the generated settings as "
-                f"{site.file.path.name}. While the problems below remain, it changes no machine."
+                f"{deployment.file.path.name}. While the problems below remain, it changes no machine."
             )
         raise DeployError(clearance.without_unwritten_file(str(clearance.refusals)))
     assert builder is not None
 
-    site.note_machines()
-    replacing.check_deploy(cluster, site.console, is_dry_run=True)
+    deployment.note_machines()
+    replacing.check_deploy(cluster, deployment.console, is_dry_run=True)
     clearance.dns.announce()
     if cluster.newest is None:
-        lines = _plan_first_deploy(site, builder.site)
+        lines = _plan_first_deploy(deployment, builder.site)
     else:
-        release = _pack(site, clearance, installing.cluster_secrets(cluster), choices)
+        release = _pack(deployment, clearance, installing.cluster_secrets(cluster), choices)
         ttl = builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")
         lines = dry_run.plan_deploy(cluster, release, ttl, clearance.find_pending, keeps_serving=choices.keep_serving)
-    dry_run.print_plan(cluster, site.console, lines)
+    dry_run.print_plan(cluster, deployment.console, lines)
 
 
-def move_uploads(site: Deployment, choices: Choices) -> None:
+def move_uploads(deployment: Deployment, choices: Choices) -> None:
     """Make MEDIA_ROOT a shared directory in the settings, and deploy. That deploy moves the uploads."""
-    changed = _with_shared_uploads(site)
-    preflight.connect_to_deployed(site.cluster)
-    site.cluster.read_status()
-    if too_old_for_sharing(site.cluster):
-        site.console.note(
+    changed = _with_shared_uploads(deployment)
+    preflight.connect_to_deployed(deployment.cluster)
+    deployment.cluster.read_status()
+    if too_old_for_sharing(deployment.cluster):
+        deployment.console.note(
             "The nodes are too old for shared directories. Deploying this version of litefs_django first."
         )
-        deploy(site.reloaded(), choices)
-    site.replace_settings(changed)
-    deploy(site.reloaded(), choices)
+        deploy(deployment.reloaded(), choices)
+    deployment.replace_settings(changed)
+    deploy(deployment.reloaded(), choices)
 
 
-def _check(site: Deployment, stack: ExitStack | None, *, replaces_secrets: bool) -> Clearance:
+def _check(deployment: Deployment, stack: ExitStack | None, *, replaces_secrets: bool) -> Clearance:
     """Return the result of all checks. With a `stack`, lock the machines until it closes."""
-    clearance = Clearance(site.file, site.loaded, site.cluster, site.console, site.temporary)
-    with site.console.step("Checking the site and the machines"):
-        clearance.run(stack, is_new_site=site.is_new_site)
+    console = deployment.console
+    clearance = Clearance(deployment.file, deployment.loaded, deployment.cluster, console, deployment.temporary)
+    with console.step("Checking the site and the machines"):
+        clearance.run(stack, is_new_site=deployment.is_new_site)
     clearance.check_secrets(has_consent=replaces_secrets)
     return clearance
 
 
-def _find_data(site: Deployment, built: Site, copies_data: bool | None) -> LocalData | None:
+def _find_data(deployment: Deployment, site: Site, copies_data: bool | None) -> LocalData | None:
     """Return this computer's data, if a first deploy could copy it. Raise DeployError if the options do not fit it."""
-    if site.cluster.newest is not None:
+    if deployment.cluster.newest is not None:
         if copies_data:
-            site.console.note("--copy-data has no effect: the site is deployed, and keeps its data.")
+            deployment.console.note("--copy-data has no effect: the site is deployed, and keeps its data.")
         return None
-    data = LocalData.find(built)
+    data = LocalData.find(site)
     if data is None:
         if copies_data:
             raise DeployError("--copy-data: this computer has no database that contains data. Remove the option.")
         return None
-    if data.uploads and copies_data is not False and built.project.is_relative_to(data.uploads.resolve()):
+    if data.uploads and copies_data is not False and site.project.is_relative_to(data.uploads.resolve()):
         raise DeployError(
             f"The uploads are in {data.uploads}, so the project's code and secrets would be copied as uploads. "
             "Move the uploads to a directory of their own, and set MEDIA_ROOT to it. Or add --no-copy-data."
         )
-    if copies_data is None and not site.console.is_interactive:
+    if copies_data is None and not deployment.console.is_interactive:
         raise DeployError(f"Add --copy-data to start with {data}, or --no-copy-data to start without.")
     return data
 
 
-def _save_new_settings(site: Deployment, clearance: Clearance) -> None:
+def _save_new_settings(deployment: Deployment, clearance: Clearance) -> None:
     """Write the generated settings, if the deploy goes on, or the owner has to edit them."""
-    if site.is_saved:
+    if deployment.is_saved:
         return
     if not clearance.refusals:
         next_step = "Commit it, and from now on run litefs_deploy without the domain and the machines."
@@ -153,27 +154,27 @@ def _save_new_settings(site: Deployment, clearance: Clearance) -> None:
         next_step = "No machine was changed. Fix the problems below, and run the same command again."
     else:
         return
-    site.file.path.write_text(site.file.text, "utf-8")
-    site.console.note(f"Wrote {site.file.path}. {next_step}")
+    deployment.file.path.write_text(deployment.file.text, "utf-8")
+    deployment.console.note(f"Wrote {deployment.file.path}. {next_step}")
 
 
-def _pack(site: Deployment, clearance: Clearance, secrets: dict[str, str], choices: Choices) -> Release:
+def _pack(deployment: Deployment, clearance: Clearance, secrets: dict[str, str], choices: Choices) -> Release:
     """Write the release to `_ARCHIVE` in the temporary directory."""
     builder = clearance.builder
     assert builder is not None
-    with site.console.step("Packing the release"):
+    with deployment.console.step("Packing the release"):
         replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
         time = clearance.deployed_release.requirements_time if clearance.deployed_release else ""
         if choices.update_requirements:
             time = datetime.now(UTC).isoformat()
-        return builder.write(site.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], replaced, time)
+        return builder.write(deployment.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], replaced, time)
 
 
-def _plan_first_deploy(site: Deployment, built: Site) -> Iterator[str]:
-    if not site.is_saved:
-        yield f"Settings: the deploy writes the generated settings to {site.file.path.name}."
-    yield f"Node starts: {names(site.cluster.machines)}."
-    if data := LocalData.find(built):
+def _plan_first_deploy(deployment: Deployment, site: Site) -> Iterator[str]:
+    if not deployment.is_saved:
+        yield f"Settings: the deploy writes the generated settings to {deployment.file.path.name}."
+    yield f"Node starts: {names(deployment.cluster.machines)}."
+    if data := LocalData.find(site):
         yield f"Data: the deploy copies {data} only if you agree, or with --copy-data."
     else:
         yield "Data: this computer has none to copy."
@@ -181,21 +182,22 @@ def _plan_first_deploy(site: Deployment, built: Site) -> Iterator[str]:
     yield "Files: --verbosity 2 shows what the machines get."
 
 
-def _print_files(site: Deployment, builder: ReleaseBuilder) -> None:
+def _print_files(deployment: Deployment, builder: ReleaseBuilder) -> None:
     """Print the generated files of the release, and the names of its variables and other files."""
-    files = {} if site.is_saved else {site.file.path.name: site.file.text}
+    files = {} if deployment.is_saved else {deployment.file.path.name: deployment.file.text}
     files.update(builder.rendered)
     files["environment (without the values)"] = "".join(f"{name}\n" for name in builder.site.environment)
-    own = (name for name, path in builder.files.items() if site.is_saved or path.parent != site.temporary)
+    own = (name for name, path in builder.files.items() if deployment.is_saved or path.parent != deployment.temporary)
     files["files of the project"] = "".join(f"{name.removeprefix('site/')}\n" for name in own)
     for name, text in files.items():
-        site.console.note(f"==> {name} <==\n{text}\n")
+        deployment.console.note(f"==> {name} <==\n{text}\n")
 
 
-def _with_shared_uploads(site: Deployment) -> SettingsFile:
+def _with_shared_uploads(deployment: Deployment) -> SettingsFile:
     """Return the settings with which the machines share MEDIA_ROOT. Raise DeployError."""
-    file = replace(site.file, text=with_shared_uploads(site.file.text))
-    values = file.load(site.checkout)[1].values
+    file = replace(deployment.file, text=with_shared_uploads(deployment.file.text))
+    _, loaded = file.load(deployment.checkout)
+    values = loaded.values
     storage = values.get("STORAGES", {}).get("default", {})
     backend = storage.get("BACKEND")
     if backend == SHARED_STORAGE and {"location", "base_url"}.intersection(storage.get("OPTIONS", ())):

@@ -11,7 +11,7 @@ from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import installing, new_cluster, rebuilding, upgrading
+from litefs_django.deploy.rollout import installing, rebuilding, upgrading
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -107,7 +107,7 @@ class Rollout:
 
     def _install_release(self) -> None:
         if self._shipment.is_new_site and not self._current:
-            new_cluster.mark_as_new_site(self._cluster)
+            rebuilding.mark_as_new_site(self._cluster)
         installing.install(self._cluster, self._console, self._release, self._shipment.archive)
 
     def _find_usable_nodes(self) -> None:
@@ -139,7 +139,7 @@ class Rollout:
         return not installing.read_stored(self._cluster, self._current).shares_uploads
 
     def _try_release(self) -> None:
-        """Try the release while the old one serves. It cannot open the mount of old nodes, so it gets copies there."""
+        """Try the release while the old one serves. Beside nodes that are too old, use copies of the databases."""
         cluster = self._cluster
         primary = cluster.primary
         if not self._stops_all:
@@ -184,7 +184,7 @@ class Rollout:
         self._cluster.store_intent(self._history.plan(self._release.id, generation=self._cluster.next_generation()))
 
     def _start_nodes(self) -> None:
-        """Start the nodes if there is no primary. The trial could then not compare the release with the tables."""
+        """Start the nodes if there is no primary, and check the data that they have or restore."""
         cluster = self._cluster
         console = self._console
         release = self._release
@@ -198,6 +198,7 @@ class Rollout:
                 rebuilding.check_restored(cluster, console, release, replaces_secrets=False)
             elif not had_data:
                 rebuilding.note_moments(cluster, console)
+        # Without a serving primary, the trial could not compare the release with the tables.
         if is_repair and self._current not in ("", release.id) and not cluster.is_too_old(self._current):
             check_not_older(cluster, console, release, self._current, may_be_broken=True)
 
@@ -222,11 +223,11 @@ class Rollout:
             filled_databases = cluster.wait_for_primary().task(self._release.id, "databases_with_tables")
         if not filled_databases:
             if backup:
-                new_cluster.refuse_unless_new_site(cluster, backup)
+                rebuilding.refuse_unless_new_site(cluster, backup)
             if self._data is None:
                 reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
                 console.note(f"The site starts with an empty database: the machines are new, and {reason}.")
-        elif not backup or (self._had_data and new_cluster.has_copied_data(cluster)):
+        elif not backup or (self._had_data and rebuilding.has_copied_data(cluster)):
             console.note("The site starts with the data that the machines already have.")
         else:
             console.note(f"The site starts with the data of the backup in {backup}.")

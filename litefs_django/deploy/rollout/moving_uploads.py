@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 from django.template.defaultfilters import pluralize
 
@@ -90,6 +91,5 @@ class UploadMove:
             "database, run `litefs_deploy shrink`."
         )
 
-    def _task(self, name: str, **arguments: object) -> int | None:
-        result: int | None = self._cluster.wait_for_primary().task(self._release.id, name, **arguments)
-        return result
+    def _task(self, name: str, **arguments: object) -> Any:
+        return self._cluster.wait_for_primary().task(self._release.id, name, **arguments)

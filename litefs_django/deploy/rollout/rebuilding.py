@@ -1,8 +1,12 @@
-"""Checks the data that new machines have restored, before a release serves it (DESIGN.md, "Going back")."""
+"""Checks the data with which new machines start, before a release serves it (DESIGN.md, "Going back").
+
+They must not start empty in place of a site whose backup they have not found, or with data that does not fit the code.
+"""
 
 from __future__ import annotations
 
 import json
+import shlex
 from typing import Any
 
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
@@ -15,6 +19,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA
 
+_MARKER = "/etc/litefs-site/new-site"
 _NOT_STARTED = "Nothing was migrated or served."
 _COST_OF_NEW_KEY = (
     "With another key, all users are logged out, signed links to uploads fail, also in stored text, and encrypted "
@@ -22,7 +27,39 @@ _COST_OF_NEW_KEY = (
 )
 
 
-def restored_moments(cluster: Cluster) -> dict[str, float]:
+def mark_as_new_site(cluster: Cluster) -> None:
+    """Record that the owner has named a new site, so that an interrupted deploy continues without arguments."""
+    cluster.each(lambda machine: machine.change("write", _MARKER, data=b"yes"))
+
+
+def _is_new_site(cluster: Cluster) -> bool:
+    return any(cluster.each(lambda machine: machine.ask("content", _MARKER)).values())
+
+
+def has_copied_data(cluster: Cluster) -> bool:
+    """Return True if the machines' data is from an earlier attempt of a first deploy, and not from a backup."""
+    return _is_new_site(cluster) and not _restored_moments(cluster)
+
+
+def refuse_unless_new_site(cluster: Cluster, backup: str) -> None:
+    """Stop the nodes and raise DeployError, unless the site is new. They try the restore again at their next start."""
+    if _is_new_site(cluster):
+        return
+    # A request to the socket would start the node again.
+    cluster.each(lambda machine: machine.change("systemctl", "stop", "litefs-site.socket"), cluster.data_nodes)
+    cluster.each(lambda machine: machine.change("systemctl", "disable", "--now", "litefs-site"))
+    deploy = cluster.deploy
+    arguments = [deploy.domains[0], *(deploy.machines[name] for name in deploy.data_nodes)]
+    arguments += [f"--witness={deploy.machines[name]}" for name in deploy.witnesses]
+    raise DeployError(
+        f"The machines are new, and have found no backup in {backup}. Nothing was copied, migrated or served.\n"
+        f'To restore the site, correct LITEFS["BACKUP"] or its credentials in {deploy.env_file}, and deploy again.\n'
+        "If this is a new site, add its domain and machines to the command:\n"
+        f"manage.py litefs_deploy {shlex.join(arguments)}"
+    )
+
+
+def _restored_moments(cluster: Cluster) -> dict[str, float]:
     """Return the Unix time of each restored database's last transaction. Any node may have restored it."""
     texts = cluster.each(lambda machine: machine.ask("content", str(layout.RESTORED_MOMENTS)), cluster.data_nodes)
     moments: dict[str, float] = {}
@@ -39,7 +76,7 @@ def restored_moments(cluster: Cluster) -> dict[str, float]:
 
 def note_moments(cluster: Cluster, console: Console) -> None:
     """Print the moment of each restored database, and what its loss of writes means."""
-    moments = restored_moments(cluster)
+    moments = _restored_moments(cluster)
     for file, moment in moments.items():
         what = "the database of the uploads and other shared files" if file == DIRECTORIES_DATABASE.name else file
         console.note(f"Restored {what} as it was after its last transaction at {format_moment(moment)}.")

@@ -19,7 +19,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout import final_check
-from litefs_django.deploy.rollout.new_cluster import refuse_unless_new_site
+from litefs_django.deploy.rollout.rebuilding import refuse_unless_new_site
 from litefs_django.deploy.rollout.switching import Switch, can_forward_page
 from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, Checkout
