@@ -101,7 +101,7 @@ class Reporter:
         intent = Intent.parse(read_text(layout.INTENT))
         newest = max(read_number(layout.GENERATION), self._peers.newest)
         if exists(layout.NEXT_SECRET):
-            yield as_unfinished("--change-secret")
+            yield as_unfinished("change-cluster-secret")
         elif intent and not intent.is_done and intent.generation >= newest:
             yield as_unfinished(intent.action, intent.values)
 

@@ -57,7 +57,7 @@ def unapply(site: MigratingSite, *known: str, before: str = "") -> str:
 @pytest.mark.slow
 def test_migrations_that_stay_applied_are_named(shop: MigratingSite) -> None:
     shop.write("shop.0002", NOTE, "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     answers = {
         ("old", "known_migrations"): ["shop.0001"],
         ("new", "known_migrations"): ["shop.0001", "shop.0002"],
@@ -70,11 +70,11 @@ def test_migrations_that_stay_applied_are_named(shop: MigratingSite) -> None:
 @pytest.mark.exhaustive
 def test_a_table_that_returns_continues_with_its_ids(shop: MigratingSite) -> None:
     shop.write("shop.0002", 'm.CreateModel("Order", [("id", models.AutoField(primary_key=True))])', "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     shop.sql("INSERT INTO shop_order VALUES (7)")
     assert plan(shop)["keeps_ids"]
     assert not unapply(shop)
-    assert not shop.migrate()
+    shop.migrate()
     shop.sql("INSERT INTO shop_order DEFAULT VALUES")
     assert shop.sql("SELECT id FROM shop_order") == [8]
 
@@ -85,7 +85,7 @@ def test_own_code_and_warnings(shop: MigratingSite) -> None:
     shop.write("shop.0003", 'm.SeparateDatabaseAndState([m.RunSQL("SELECT 1", m.RunSQL.noop)])', "shop.0002")
     shop.write("shop.0004", NOTE.replace("m.AddField", "Mine"), "shop.0003", code="class Mine(m.AddField): pass")
     shop.write("shop.0005", "m.RunPython(m.RunPython.noop, m.RunPython.noop)", "shop.0004")
-    assert not shop.migrate()
+    shop.migrate()
     found = plan(shop)
     assert found["names"] == ["shop.0005", "shop.0004", "shop.0003", "shop.0002"]
     assert (found["own_code"], found["obstacles"]) == (found["names"][:3], [])
@@ -99,12 +99,13 @@ def test_own_code_and_warnings(shop: MigratingSite) -> None:
 def test_a_partly_applied_migration(shop: MigratingSite, earlier: str, first: str, is_obstacle: bool) -> None:
     shop.write("shop.0002", earlier, "shop.0001")
     shop.write("shop.0003", f'{first}, m.RunSQL("SELECT typo")', "shop.0002", atomic=False)
-    shop.migrate()
+    shop.migrate_and_fail()
     expected = [True] if is_obstacle else []
     assert ["shop.0003 is partly applied" in each for each in plan(shop)["obstacles"]] == expected
     if earlier:
-        assert "shop.0003 is partly applied" in (error := unapply(shop))
-        assert not shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) 0", error)[0], "0")
+        error = unapply(shop)
+        assert "shop.0003 is partly applied" in error
+        shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) 0", error)[0], "0")
         assert plan(shop)["obstacles"] == []
 
 
@@ -112,15 +113,16 @@ def test_a_partly_applied_migration(shop: MigratingSite, earlier: str, first: st
 def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     failing = 'm.RunSQL("SELECT 1", "UPDATE shop_item SET price = price + 1; SELECT typo")'
     shop.write("shop.0002", f"{NOTE}, {failing}, {TIMES_100}", "shop.0001", atomic=False)
-    assert not shop.migrate()
+    shop.migrate()
     assert unapply(shop).startswith("Unapplying shop.0002 failed: OperationalError: no such column: typo")
-    assert "perhaps some or all of operation 2" in (error := unapply(shop))
-    assert "Finish the rollback" in shop.migrate()
+    error = unapply(shop)
+    assert "perhaps some or all of operation 2" in error
+    assert "Finish the rollback" in shop.migrate_and_fail()
     fakes = "tasks.run_checks = lambda **_: []; tasks.is_litefs_mounted = lambda _: True"
     fakes += "\nfrom unittest.mock import Mock; tasks.conf.read = tasks.mount_shared = Mock()"
     trial = shop.run(f"{fakes}\ntasks.trial('', '', '')")
     assert "DeployError: Migration shop.0002 is partly unapplied" in trial.stderr
-    assert not shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) COUNT", error)[0], "1")
+    shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) COUNT", error)[0], "1")
     assert plan(shop)["names"] == ["shop.0002"]
     assert not unapply(shop)
     assert (shop.price, shop.sql(APPLIED)) == (6, ["shop.0001"])
@@ -134,7 +136,7 @@ def test_a_branch_and_a_squashed_migration_of_both_releases(shop: MigratingSite)
     shop.write("blog.0002_old", "", "blog.0001")
     shop.write("blog.0002_new", "", "blog.0001", "shop.0001_squashed")
     shop.write("blog.0003_merge", "", "blog.0002_old", "blog.0002_new")
-    assert not shop.migrate()
+    shop.migrate()
     assert not unapply(shop, "blog.0001", "blog.0002_old")
     assert shop.sql(APPLIED) == ["blog.0001", "blog.0002_old", "shop.0001"]
     assert shop.sql("SELECT name FROM pragma_table_info('shop_item')") == ["id", "price"]
@@ -143,7 +145,7 @@ def test_a_branch_and_a_squashed_migration_of_both_releases(shop: MigratingSite)
 @pytest.mark.slow
 def test_the_first_complete_copy_stays(shop: MigratingSite) -> None:
     shop.write("shop.0002", STARS, "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     dying = "copies.export = lambda directory: (export(directory), os._exit(9))"
     assert unapply(shop, before=dying) == "killed"
     assert not (shop.path / "copies").exists()
@@ -158,7 +160,7 @@ def test_a_kill_after_each_commit(tmp_path: Path) -> None:
     shop.write("shop.0001", ITEM)
     shop.write("shop.0002", f"{STARS}, {TIMES_100}", "shop.0001", atomic=False)
     shop.write("blog.0001_squashed", TIMES_100, "shop.0002", replaces=[("blog", "0001"), ("blog", "0002")])
-    assert not shop.migrate()
+    shop.migrate()
     assert not unapply(shop, before="keep_each_commit()")
     for number in shop.interruptions():
         assert not unapply(shop)
@@ -176,19 +178,19 @@ def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
     site = MigratingSite(tmp_path, has_auth=True)
     post = 'm.CreateModel("Post", [("id", models.AutoField(primary_key=True))])'
     site.write("blog.0001", post)
-    assert not site.migrate()
+    site.migrate()
     (id,) = site.sql("SELECT id FROM django_content_type WHERE model = 'post'")
     model = f"SELECT model FROM django_content_type WHERE id = {id}"
     permissions = f"SELECT id || codename FROM auth_permission WHERE content_type_id = {id}"
     older = set(site.sql(permissions))
     site.write("blog.0002", f'm.RenameModel("Post", "Article"), {post if reuses_name else ""}', "blog.0001")
-    assert not site.migrate()
+    site.migrate()
     newer = set(site.sql(permissions))
     receiver = "django.db.models.signals.post_migrate.connect(lambda **kwargs: 1 / 0, weak=False)"
     assert not unapply(site, "blog.0001", before=receiver)
     assert site.sql(model) == ["post"]
     assert set(site.sql(permissions)) >= older
-    assert not site.migrate()
+    site.migrate()
     assert (site.sql(model), set(site.sql(permissions))) == (["article"], newer)
 
 
@@ -204,7 +206,7 @@ def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
 )
 def test_a_later_release_lacks_a_migration_that_stays(shop: MigratingSite, operations: str, is_lost: bool) -> None:
     file = shop.write("shop.0002_note", NOTE, "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     file.unlink()
     shop.write("shop.0002_fix", operations, "shop.0001")
     found = json.loads(shop.run(REHEARSE).stdout)
@@ -214,7 +216,7 @@ def test_a_later_release_lacks_a_migration_that_stays(shop: MigratingSite, opera
 @pytest.mark.exhaustive
 def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite) -> None:
     file = shop.write("shop.0002_note", NOTE, "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     file.unlink()
     shop.write("shop.0002_stars", STARS, "shop.0001")
     untried = REHEARSE.replace("site.is_migrated = True", "return")
@@ -225,7 +227,7 @@ def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite
 def test_a_release_may_drop_its_own_columns(shop: MigratingSite) -> None:
     forget = 'm.SeparateDatabaseAndState(state_operations=[m.RemoveField("Item", "note")])'
     shop.write("shop.0002", f"{NOTE}, {forget}", "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     shop.sql("INSERT INTO django_migrations VALUES (99, 'shop', '0000_deleted', '2026-01-01')")
     shop.write("shop.0003", f'{STARS}, m.RemoveField("Item", "price")', "shop.0002")
     assert json.loads(shop.run(REHEARSE).stdout)["lost_columns"] == []
@@ -235,7 +237,7 @@ def test_a_release_may_drop_its_own_columns(shop: MigratingSite) -> None:
 def test_nothing_is_unapplied_beneath_a_migration_that_stays(shop: MigratingSite) -> None:
     shop.write("shop.0002", NULLABLE, "shop.0001")
     file = shop.write("blog.0001", "", "shop.0002")
-    assert not shop.migrate()
+    shop.migrate()
     shop.sql("INSERT INTO django_migrations VALUES (0, 'shop', '0000_deleted', '2026-01-01')")
     assert plan(shop)["endangered"] == []
     file.unlink()
@@ -245,9 +247,9 @@ def test_nothing_is_unapplied_beneath_a_migration_that_stays(shop: MigratingSite
 @pytest.mark.slow
 def test_unapplying_drops_no_column_of_an_earlier_migration_that_stays(shop: MigratingSite) -> None:
     file = shop.write("shop.0002_note", NOTE, "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     file.unlink()
     indexed = 'm.AddField("Item", "code", models.TextField(null=True, db_index=True))'  # its reverse copies the table
     shop.write("shop.0002_fix", f"{indexed}, {TIMES_100}", "shop.0001")
-    assert not shop.migrate()
+    shop.migrate()
     assert plan(shop)["endangered"] == ["shop.0002_note"]
