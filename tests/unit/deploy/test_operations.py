@@ -110,6 +110,16 @@ def test_bad_input(checkout: Checkout, arguments: list[str], refusal: str) -> No
 
 
 @pytest.mark.slow
+def test_move_uploads_deploys_with_reloaded_settings(checkout: Checkout) -> None:
+    checkout.deploy(*FIRST)
+    checkout.add({"shop/settings.py": 'MEDIA_ROOT = BASE_DIR / "media"'})
+    checkout.pretend_deployed()
+    result = checkout.deploy("move-uploads")
+    assert result.stderr.count("Site: site.test") == 2
+    assert result.has_begun
+
+
+@pytest.mark.slow
 def test_commands_for_nodes_on_the_owners_computer(checkout: Checkout, tmp_path: Path) -> None:
     checkout.deploy(*FIRST)
     assert checkout.manage("litefs_promote", "web2").refusal.endswith("litefs_deploy manage litefs_promote web2\n")
