@@ -24,21 +24,25 @@ from litefs_django.forwarding.flow_runner import run_steps
 from litefs_django.forwarding.transport import ConnectionLost, PrimaryResponse, close_resources
 
 
-def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_up: bool = True) -> Any:
+def call(
+    name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_up: bool = True, subject: str | None = None
+) -> Any:
     """Return the result of the function, or raise its exception. Raise OperationalError if there is neither.
 
-    With `catches_up`, wait a moment until this node has what the function has written.
+    With `catches_up`, wait a moment until this node has what the function has written. This module's errors call the
+    function `subject`, by default its `name`.
     """
+    subject = subject or name
     settings = conf.get_settings()
     if problems := forwarding_problems(settings):
         raise ImproperlyConfigured("\n".join(map(str, problems)))
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
-        raise TransactionManagementError(f"{name} {function_calls.OUTSIDE_OF_TRANSACTION}")
+        raise TransactionManagementError(f"{subject} {function_calls.OUTSIDE_OF_TRANSACTION}")
     other_databases.track_commits()
     request = function_calls.as_request(name, args, kwargs)
     response = run_steps(handle(request, holds_thread=False), function_calls.respond)
     try:
-        body = _read(name, response)
+        body = _read(subject, response)
     finally:
         close_resources(response)
     # Like a browser, the caller then reads what it has written. Its own unfinished query would block that.
@@ -46,7 +50,7 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, catches_u
         request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
         run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
     if _is_saved_page(response):
-        message = f"{name} has saved its changes, at least in part, but the primary did not send the result."
+        message = f"{subject} has saved its changes, at least in part, but the primary did not send the result."
         raise ResultLost(message, DEFAULT_DB_ALIAS)
     # If the function has run in this process, the response has its original exception.
     error = getattr(response, "error", None)
@@ -61,7 +65,7 @@ def _is_saved_page(response: HttpResponseBase) -> bool:
     return response.status_code == error_pages.SAVED.status and not is_from_proxy
 
 
-def _read(name: str, response: HttpResponseBase) -> bytes:
+def _read(subject: str, response: HttpResponseBase) -> bytes:
     """Return the body of the function's response. Raise OperationalError for any other response."""
     if _is_saved_page(response):
         return b""
@@ -74,16 +78,16 @@ def _read(name: str, response: HttpResponseBase) -> bytes:
         return body
     # Only this node's own 503 shows that nothing has run. One from the primary's address may come from a proxy.
     if status == 503 and body and not isinstance(response, PrimaryResponse):
-        message = f"{name} was not called, because no primary was available. {json.loads(body)['message']}"
+        message = f"{subject} was not called, because no primary was available. {json.loads(body)['message']}"
         raise NotPrimaryError(message, DEFAULT_DB_ALIAS, conf.get_settings().cluster.this_node, node.primary())
     if response.has_header(overload.HEADER):
-        raise OperationalError(f"{name} was not called, because the primary is overloaded. Nothing was saved.")
+        raise OperationalError(f"{subject} was not called, because the primary is overloaded. Nothing was saved.")
     if 300 <= status < 500:
         raise OperationalError(
-            f"{name} was not called: the response has the status {status}. The primary must run the same release, with "
-            f"LiteFSMiddleware, and its URL must accept {function_calls.PATH}."
+            f"{subject} was not called: the response has the status {status}. The primary must run the same release, "
+            f"with LiteFSMiddleware, and its URL must accept {function_calls.PATH}."
         )
     raise CommitOutcomeUnknown(
-        f"The primary sent no result for {name} (status {status}). It may or may not have saved its changes.",
+        f"The primary sent no result for {subject} (status {status}). It may or may not have saved its changes.",
         DEFAULT_DB_ALIAS,
     )

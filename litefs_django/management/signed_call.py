@@ -18,8 +18,8 @@ _NAME = function_calls.register(_do_nothing)
 
 def check_signed_call() -> Finding:
     try:
-        function_caller.call(_NAME, [], {})
+        function_caller.call(_NAME, [], {}, subject="Its handler")
     except (OperationalError, ImproperlyConfigured) as error:
-        message = f"The primary has not accepted a signed request. {str(error).replace(_NAME, 'Its handler')}"
+        message = f"The primary has not accepted a signed request. {error}"
         return Finding("error", "forwarding", message, 'Set the same LITEFS["SECRET"] on all nodes, and read the logs.')
     return Finding("ok", "forwarding", "the primary accepts this node's signature")

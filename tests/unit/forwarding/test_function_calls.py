@@ -111,6 +111,16 @@ def test_other_responses(response: HttpResponse, message: str, monkeypatch: pyte
         function_caller._read("f", response)
 
 
+@pytest.mark.parametrize(("subject", "named"), [(None, "shop:pay"), ("Its handler", "Its handler")])
+def test_the_subject_of_an_error(monkeypatch: pytest.MonkeyPatch, subject: str | None, named: str) -> None:
+    """The primary is faked, because only the message is tested."""
+    monkeypatch.setattr(function_caller, "forwarding_problems", lambda settings: [])
+    monkeypatch.setattr("litefs_django.forwarding.other_databases.track_commits", lambda: None)
+    monkeypatch.setattr(function_caller, "run_steps", lambda steps, respond: HttpResponse(status=403))
+    with pytest.raises(Exception, match=f"^{named} was not called"):
+        function_caller.call("shop:pay", [], {}, subject=subject)
+
+
 @pytest.mark.parametrize("is_reading", [False, True])
 def test_a_caller_does_not_wait_for_what_its_own_query_blocks(
     monkeypatch: pytest.MonkeyPatch, is_reading: bool
