@@ -16,16 +16,23 @@ from django.core.mail import EmailMessage
 
 # A header lists the effects. A request with more effects is not forwarded.
 MAX_EFFECTS = 200
+# The levels of nested values that a description includes. The limit also ends the recursion at a cycle.
+_CALL_DEPTH = 6
+_MAIL_DEPTH = 8
 
 
 class SideEffects:
-    """Counts completed actions by a digest of their name. `done` is the str() of another instance."""
+    """Counts the completed actions of one request, in all of its attempts, by a digest of their names.
+
+    The str() of an instance, "DIGEST:COUNT DIGEST:COUNT", goes to other nodes. `done` is such a text.
+    """
 
     # False if the next attempt cannot get this record, as after a redirect.
     can_travel = True
 
     def __init__(self, done: str = "") -> None:
         self._done = Counter[str]()
+        # The part of `_done` that comes from earlier attempts, and that the current one has not reached yet.
         self._to_skip = Counter[str]()
         self.merge(done)
 
@@ -60,8 +67,11 @@ class SideEffects:
         return any(self._to_skip.values())
 
     @property
-    def forbid_forwarding(self) -> bool:
-        return len(self._done) > (MAX_EFFECTS if self.can_travel else 0)
+    def prevents_forwarding(self) -> bool:
+        """True if the primary would repeat an action, because it cannot get the whole record."""
+        if not self.can_travel:
+            return bool(self._done)
+        return len(self._done) > MAX_EFFECTS
 
 
 def name_of(function: object) -> str:
@@ -72,7 +82,7 @@ def name_of(function: object) -> str:
     return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
 
 
-def describe_call(function: object, depth: int = 6) -> str:
+def describe_call(function: object, depth: int = _CALL_DEPTH) -> str:
     """Return the name with the values that the function is bound to. With other values, it does something else."""
     values: list[object] = []
     while isinstance(function, partial):
@@ -91,7 +101,7 @@ def describe_call(function: object, depth: int = 6) -> str:
     return f"{name_of(function)}{_describe(values, depth)}"
 
 
-def describe_mail(message: EmailMessage, depth: int = 8) -> str:
+def describe_mail(message: EmailMessage, depth: int = _MAIL_DEPTH) -> str:
     """Identify a mail by its text, too: only the link or code of the last attempt is saved, so it must be sent."""
     parts: list[object] = [str(message.body), *getattr(message, "alternatives", ())]
     for attachment in message.attachments:

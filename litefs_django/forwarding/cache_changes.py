@@ -40,25 +40,32 @@ _is_filling: ContextVar[bool] = ContextVar("litefs_django_cache_filling", defaul
 
 @dataclass(slots=True)
 class _Change:
-    """All changes of one key. The increments were added before and after the entry was last replaced or deleted."""
+    """All changes that one attempt has made to one entry. To *replace* the entry is to set, add or delete it."""
 
     cache: BaseCache
     key: Any
     version: int | None
+    # The sum of the increments before the first replacement.
     increments: int = 0
+    # The value that the first replacement has overwritten, which includes `increments`; and that call's timeout.
     previous: Any = _MISSING
-    stored: Any = _UNCHANGED
     timeout: Any = DEFAULT_TIMEOUT
+    # The value of the last replacement, and the sum of the increments since.
+    stored: Any = _UNCHANGED
     later_increments: int = 0
+    # True if add() has created the entry, unless get_or_set() has called it.
     was_added: bool = False
-    count: int = 0  # grows with each change
+    # Grows with each change, so that commit_hooks.py can tell if a hook has changed the entry.
+    count: int = 0
 
     @property
     def stores_data(self) -> bool:
         """True if the view has stored data. A counter or a marker, created with add() and a number, is none."""
         if self.stored is _UNCHANGED or self.stored is _MISSING:
             return False
-        return not self.later_increments and not (self.was_added and isinstance(self.stored, int))
+        is_counter = self.later_increments != 0
+        is_marker = self.was_added and isinstance(self.stored, int)
+        return not is_counter and not is_marker
 
     def undo(self) -> None:
         """Restore the entry, but keep what other requests have changed since."""
@@ -94,7 +101,9 @@ class _Change:
             if _is_equal(current, stored):
                 return True
         # A response, for example, changes after it was stored, and cannot be compared.
-        return type(current) is type(stored) and type(stored).__eq__.__qualname__ == "object.__eq__"
+        kind: Any = type(stored)
+        compares_by_identity = kind.__eq__ is object.__eq__
+        return compares_by_identity and type(current) is kind
 
 
 def _is_equal(current: Any, stored: Any) -> bool:
@@ -107,7 +116,11 @@ def _is_equal(current: Any, stored: Any) -> bool:
 
 @dataclass(slots=True)
 class _Recorder:
-    """Makes one `call` of a cache, and records its changes. Each public method has the parameters of `BaseCache`'s."""
+    """Makes one `call` of a cache, and records its changes. Each public method has the parameters of `BaseCache`'s.
+
+    `call` is always the site's original call. So a method that delegates to another one shares only its bookkeeping.
+    Backends add parameters of their own, which the methods ignore.
+    """
 
     state: RequestState
     cache: BaseCache
@@ -129,14 +142,14 @@ class _Recorder:
             previous = self.cache.get_many(list(data), version=version)
         result = self.call()
         for key, value in data.items():
-            self._record(key, version, previous.get(key, _MISSING), value, timeout)
+            self._record_replacement(key, version, previous.get(key, _MISSING), value, timeout)
         return result
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **__: Any) -> Any:
         is_added = self.call()
         if is_added:
-            self._record(key, version, _MISSING, value, timeout)
-            self._count_change(key, version).was_added = not _is_filling.get()
+            change = self._record_replacement(key, version, _MISSING, value, timeout)
+            change.was_added = not _is_filling.get()
         return is_added
 
     def delete(self, key: Any, version: Any = None, *_: Any, **__: Any) -> Any:
@@ -145,6 +158,7 @@ class _Recorder:
     def delete_many(self, keys: Iterable[Any], version: Any = None, *_: Any, **__: Any) -> Any:
         if iter(keys) is keys:  # an iterator can be read only once
             return self.call()
+        # A deletion is recorded as a replacement by _MISSING.
         return self.set_many(dict.fromkeys(keys, _MISSING), version=version)
 
     def incr(self, key: Any, delta: int = 1, version: Any = None, *_: Any, **__: Any) -> Any:
@@ -159,7 +173,7 @@ class _Recorder:
     def decr(self, key: Any, delta: int = 1, version: Any = None, *_: Any, **__: Any) -> Any:
         return self.incr(key, -delta, version)
 
-    def _record(self, key: Any, version: int | None, previous: Any, stored: Any, timeout: Any) -> None:
+    def _record_replacement(self, key: Any, version: int | None, previous: Any, stored: Any, timeout: Any) -> _Change:
         change = self._count_change(key, version)
         if change.stored is _UNCHANGED:
             change.previous = previous
@@ -167,6 +181,7 @@ class _Recorder:
         # With a timeout of 0, the entry expires at once.
         change.stored = _MISSING if timeout == 0 else stored
         change.later_increments = 0
+        return change
 
     def _count_change(self, key: Any, version: int | None) -> _Change:
         """Return the record of this key, and count one more change in it."""

@@ -48,7 +48,7 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
 
     headers = [(name, shortened(value)) for name, value in parts.headers]
     if parts.delivery is not None:
-        headers.append((_DELIVERY, [0, " ".join(parts.delivery)]))
+        headers.append(_as_header(parts.delivery))
     content = {
         "target": shortened(parts.target),
         "host": parts.host,
@@ -69,11 +69,7 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
     sealed = envelope.replace(",", "").replace(" ", "")
     compressed = signer.decrypt(sealed, hop)
     content = json.loads(zlib.decompress(compressed, _RAW))
-    delivery = None
-    if content["headers"] and content["headers"][-1][0] == _DELIVERY:
-        _, (_, value) = content["headers"].pop()
-        request_id, kind = value.split()
-        delivery = Delivery(request_id, DeliveryKind(kind))
+    delivery = _pop_delivery(content["headers"])
     headers = dict(received.headers)
     return SignedParts(
         method=received.method,
@@ -83,6 +79,24 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
         variables=content["variables"],
         delivery=delivery,
     )
+
+
+def _as_header(delivery: Delivery) -> tuple[str, Any]:
+    """Return the delivery in the form of a long value, with "ID KIND" in place of the digest (see _DELIVERY)."""
+    return _DELIVERY, [0, f"{delivery.id} {delivery.kind}"]
+
+
+def _pop_delivery(headers: list[Any]) -> Delivery | None:
+    """Remove the result of `_as_header` from the end of an envelope's headers, and return its delivery."""
+    if not headers:
+        return None
+    name, value = headers[-1]
+    if name != _DELIVERY:
+        return None
+    headers.pop()
+    _length, text = value
+    request_id, kind = text.split()
+    return Delivery(request_id, DeliveryKind(kind))
 
 
 def _original(sealed: Any, received: str) -> str:

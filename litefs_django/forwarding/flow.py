@@ -160,6 +160,7 @@ class _Flow:
         # True once the view has returned the response, unless a primary that has not responded may have run it, too.
         self.has_run_only_here = False
         self.has_logged_error = False
+        # These receivers of request_started have committed already, so no attempt on any node may run them again.
         for name in receivers.have_written(original.request):
             original.side_effects.add(name)
         original.side_effects.can_travel = settings.forwarding == "forward"
@@ -351,12 +352,14 @@ class _Flow:
 
     def _check_can_restart(self, state: RequestState) -> None:
         """Raise Abort if running the request again, here or on the primary, could write the same data twice."""
+        # A function with @never_repeat has begun, in this run or perhaps in an earlier one. "Partly saved" would be
+        # certain only after a commit in the request's only run.
         if not state.may_repeat and (state.is_repeated or not state.written):
             raise Abort(error_pages.UNKNOWN)
         if state.has_written:
             raise Abort(error_pages.PARTLY_SAVED)
         # `try_once` has sent the request before this attempt, and got no response. Only a write leaves an id behind.
-        can_ask_primary = state.reason is StopReason.NODE and self.forwarder.repeats.is_possible
+        can_ask_primary = state.reason is StopReason.NODE and self.forwarder.repeats.has_id
         if state.may_have_run and not can_ask_primary:
             raise Abort(error_pages.UNKNOWN)
 
@@ -367,13 +370,13 @@ class _Flow:
         """
         self.skips_optional_writes = True
         is_primary_known = yield from _is_primary_known()
-        if self.was_forwarded or not is_primary_known or self.original.side_effects.forbid_forwarding:
+        if self.was_forwarded or not is_primary_known or self.original.side_effects.prevents_forwarding:
             return None
         return (yield from self.forwarder.try_once())
 
     def _forward_or_pause(self, state: RequestState) -> Steps[HttpResponseBase | None]:
         """Forward a stopped request, or refuse it if it was forwarded. Return None if it must run here again."""
-        if self.original.side_effects.forbid_forwarding:
+        if self.original.side_effects.prevents_forwarding:
             raise Abort(error_pages.NOT_AVAILABLE)
         # The client sees this page if no node saves the request in time.
         self.forwarder.error_page = _error_page_for(state)

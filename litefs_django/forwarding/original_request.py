@@ -47,31 +47,34 @@ _SERVER = {"REDIRECT_URL", "REMOTE_USER", "SCRIPT_URL"}
 
 
 class OriginalRequest(ABC):
-    """A WSGI or ASGI request. `hop` is the value of the HOP header, None if the request comes from a client.
+    """A WSGI or ASGI request, and what its attempts tell each other and the primary."""
 
-    `envelope` is the value of the ENVELOPE header. `length` is the size of the body in bytes. Under WSGI, it is 0 for a
-    chunked body until `read_small_body` has run.
-
-    `is_long_read` is True if the request goes to the primary only because a replica would cancel its reads.
-    `view_reads` is True if it goes there for any other reason than a write of the view itself. `delivery` has the id
-    with which the request is sent, or runs here.
-    """
-
+    # The client's IP address and scheme. Subclasses set them, and `restore` replaces them by those of the first node.
     client: str
     scheme: str
+    # The size of the body in bytes. Under WSGI, it is 0 for a chunked body until `read_small_body` has run.
     length: int
+
+    # flow.py and sending.py set these three. They go to the primary with `side_effects`, where `restore` sets them.
+    # True if the request goes to the primary only because a replica would cancel its reads.
     is_long_read = False
+    # True if it goes there for any other reason than a write of the view itself.
     view_reads = False
+    # The id with which the request is sent, or runs here.
     delivery: Delivery | None = None
+
+    # The whole body once it is received, and the same with its digest once `body` has been called.
     _file: IO[bytes] | None = None
     _body: Body | None = None
 
     def __init__(self, request: HttpRequest) -> None:
         self.request = request
         self.side_effects = SideEffects()
+        # The values of the headers HOP and ENVELOPE. `hop` is None if the request comes from a client.
         self.hop, self.envelope = _pop_our_headers(request.META)
         meta = {name: request.META[name] for name in ("HTTP_HOST", *_VARIABLES) if name in request.META}
         self._host = meta.pop("HTTP_HOST", "") or f"{meta.get('SERVER_NAME')}:{meta.get('SERVER_PORT')}"
+        # A forwarded request is never forwarded again, so it needs no variables.
         self._variables = {**meta, "PATH": request.path} if self.hop is None else {}
 
     def received_parts(self) -> SignedParts:

@@ -30,7 +30,7 @@ META_KEY = "HTTP_LITEFS_POSITION"
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
-# Key for node.history(). No database has this alias.
+# The cookie is a dictionary of TXIDs by alias. It has node.history() under this key, which is no database's alias.
 _HISTORY = ""
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
 _CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")
@@ -45,8 +45,10 @@ class PositionCookie:
     def __init__(self, request: HttpRequest, settings: LiteFSSettings) -> None:
         self._request = request
         self._settings = settings
+        # Both are read before the view runs, so that `update` notices what has changed meanwhile.
         self._began = time.monotonic()
         self._timeline = node.timeline()
+        # The content of the client's cookie. The history is 0 if it has none.
         self._positions = read_positions(request)
         self._history = self._positions.pop(_HISTORY, 0)
         # True if the primary itself has not reached the position: the database was replaced.
@@ -85,6 +87,7 @@ class PositionCookie:
         while True:
             is_primary = yield ReadMount(node.is_primary)
             if is_primary:
+                # No node is ahead of the primary, so the cookie's position will never come.
                 self._is_stale = True
                 return True
             if time.monotonic() >= deadline:
@@ -100,38 +103,44 @@ class PositionCookie:
         A response can say "saved" without a write. After a double click, the second request finds the first one's row,
         and the browser has dropped the first response with its cookie.
         """
-        written = state.written
-        seen = {*written, *state.reads, *self._changed_directories()}
-        if not seen and not self._is_stale:
+        used = {*state.written, *state.reads, *self._changed_directories()}
+        if not used and not self._is_stale:
             return
         positions = {}
         deadline = time.monotonic() + self._settings.read_your_writes_timeout
-        for alias, txid in {**self._positions, **dict.fromkeys(seen, 0)}.items():
-            current = None
-            if alias in state.reads:
-                current = state.reads[alias].txid
-            if current is None and alias in state.commits:
-                current = yield ReadMount(state.commits[alias].find_newest_txid)
-            if current is None:
-                current = yield from self._current_txid(alias)
-            while current == 0 and alias in written and time.monotonic() < deadline:
-                # LiteFS has stopped since the write.
-                yield Sleep(node.PAUSE)
-                current = yield from self._current_txid(alias)
-            if current is not None:
-                # The browser's next request brings this position back. If the timeline has changed since the request
-                # began, the entry never matches. This node has not applied the backlog, so that comes afterwards.
-                _remember(alias, current, self._timeline)
-                current = max(current, self._backlog_txid(alias))
-                # A database that this request has not used keeps its position, unless that is stale.
-                positions[alias] = current if alias in seen else min(current, txid)
+        for alias in dict.fromkeys([*self._positions, *used]):
+            txid = yield from self._txid_after_view(alias, state, deadline)
+            if txid is None:
+                continue
+            # The browser's next request brings this position back. If the timeline has changed since the request
+            # began, the entry never matches. This node has not applied the backlog, so that comes afterwards.
+            _remember(alias, txid, self._timeline)
+            txid = max(txid, self._backlog_txid(alias))
+            # A database that this request has not used keeps its position, unless that is stale.
+            positions[alias] = txid if alias in used else min(txid, self._positions[alias])
         if history := node.history():
             positions[_HISTORY] = history
         value = signing.dumps(positions, salt=_SALT)
         self._set_cookie(response, value)
         # In the response to a GET request, the header also shows a replica that the view writes (writing_views.py).
-        if written or self._is_stale or self._request.method not in ("GET", "HEAD"):
+        if state.written or self._is_stale or self._request.method not in ("GET", "HEAD"):
             response[HEADER] = value
+
+    def _txid_after_view(self, alias: str, state: RequestState, deadline: float) -> Steps[int | None]:
+        """Return a TXID that covers all that the view has read and written, in the form of `_current_txid`."""
+        # The waits for the standby have often found it already, which saves a request to LiteFS.
+        txid: int | None = None
+        if alias in state.reads:
+            txid = state.reads[alias].txid
+        if txid is None and alias in state.commits:
+            txid = yield ReadMount(state.commits[alias].find_newest_txid)
+        if txid is None:
+            txid = yield from self._current_txid(alias)
+        while txid == 0 and alias in state.written and time.monotonic() < deadline:
+            # LiteFS has stopped since the write.
+            yield Sleep(node.PAUSE)
+            txid = yield from self._current_txid(alias)
+        return txid
 
     def _changed_directories(self) -> list[str]:
         """Return the alias of the shared directories if any file has changed on this node during the request.

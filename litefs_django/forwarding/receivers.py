@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.core.signals import request_finished, request_started
@@ -33,14 +33,23 @@ Receiver = Callable[..., Any]
 # Gets a receiver and its arguments. The block calls the receiver, if the value is True.
 Guard = Callable[[Receiver, dict[str, Any]], AbstractContextManager[bool]]
 
-_POSTPONED = "litefs_django.postponed"  # in the environ or the scope: the receivers, each with its sender
-_WRITTEN = "litefs_django.written"  # also there: the names of the receivers that have written
+# Keys in the environ or the scope, which is all that request_started and the middleware share.
+_POSTPONED = "litefs_django.postponed"  # the postponed receivers, each with its sender
+_WRITTEN = "litefs_django.written"  # the names of those that have committed before they were postponed
 _NEVER_WRITE = ("django.", "litefs_django.")  # modules
 
-# The names of the receivers that have tried to write in this process.
+
+class _Finished(NamedTuple):
+    """The request whose response has just been closed."""
+
+    request: HttpRequest | None  # None for a health check, or if the middleware has not seen the response
+    may_write: bool  # False if the view has not run here, or may also have run on another node
+
+
+_UNWATCHED = _Finished(request=None, may_write=True)
+_finished: ContextVar[_Finished] = ContextVar("litefs_django_finished", default=_UNWATCHED)
+# The names of the receivers of request_started that have tried to write in this process. They are always postponed.
 _writing: set[str] = set()
-# For the response that has just been closed: the request of the visitor, and False if its view has not run here.
-_finished: ContextVar[tuple[HttpRequest | None, bool]] = ContextVar("litefs_django_finished", default=(None, True))
 
 
 def track() -> None:
@@ -52,7 +61,7 @@ def track() -> None:
 
 def _forget_last_response(**arguments: Any) -> None:
     """Reset `_finished`: a thread serves one request after another, and not each response comes from `watch`."""
-    _finished.set((None, True))
+    _finished.set(_UNWATCHED)
 
 
 def _guard_receivers(signal: Signal, guard: Guard) -> None:
@@ -64,7 +73,9 @@ def _guard_receivers(signal: Signal, guard: Guard) -> None:
         guarded = [
             receiver if _never_writes(receiver) else partial(_call, guard, receiver) for receiver in sync_receivers
         ]
-        return guarded, [partial(_acall_all, guard, async_receivers)] if async_receivers else []
+        if not async_receivers:
+            return guarded, []
+        return guarded, [partial(_acall_all, guard, async_receivers)]
 
     signal._live_receivers = live_receivers  # type: ignore[method-assign]
 
@@ -108,22 +119,29 @@ def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool
     name = name_of(receiver)
     if name in _writing:
         yield False
+        _postpone(receiver, arguments["sender"], variables)
+        return
+
+    may_write = not _claims_to_be_forwarded(variables)
+    state = RequestState(None, may_write=may_write, skips_optional_writes=True, defers_side_effects=True)
+    with _until_stopped(state):
+        yield True
+    if not state.is_stopped() and not state.has_written:
+        return
+
+    _writing.add(name)
+    if state.has_written:
+        # `run_postponed` has to skip this receiver, and not another one with the same name.
+        variables.setdefault(_WRITTEN, []).append(name)
+        if state.is_stopped():
+            logger.warning("Dropped a later write of %s in request_started. %s", name, state.stopped_by)
     else:
-        may_write = not _claims_to_be_forwarded(variables)
-        state = RequestState(None, may_write=may_write, skips_optional_writes=True, defers_side_effects=True)
-        with _until_stopped(state):
-            yield True
-        if state.stopped_by is None and not state.has_written:
-            return
-        _writing.add(name)
-        if state.has_written:
-            # `run_postponed` has to skip this receiver, and not another one with the same name.
-            variables.setdefault(_WRITTEN, []).append(name)
-            if state.is_stopped():
-                logger.warning("Dropped a later write of %s in request_started. %s", name, state.stopped_by)
-        else:
-            cache_changes.undo(state)
-    variables.setdefault(_POSTPONED, []).append((receiver, arguments["sender"]))
+        cache_changes.undo(state)
+    _postpone(receiver, arguments["sender"], variables)
+
+
+def _postpone(receiver: Receiver, sender: object, variables: dict[str, Any]) -> None:
+    variables.setdefault(_POSTPONED, []).append((receiver, sender))
 
 
 def _claims_to_be_forwarded(variables: dict[str, Any]) -> bool:
@@ -150,7 +168,8 @@ def run_postponed(request: HttpRequest, state: RequestState) -> None:
         if state.side_effects.skip(name):
             continue
         call = async_to_sync(receiver) if iscoroutinefunction(receiver) else receiver
-        # If the primary fails after a commit of the receiver, this key tells the next one to skip it.
+        # The receiver's commits store this key in their marker. If the primary then fails, `find_earlier_run` on the
+        # next one reads the key as a record of side effects, and so skips the receiver.
         done = SideEffects(str(state.side_effects))
         done.add(name)
         state.receiver_key = str(done)
@@ -165,7 +184,7 @@ def run_postponed(request: HttpRequest, state: RequestState) -> None:
 
 def watch(response: HttpResponseBase, request: HttpRequest | None, *, may_write: bool) -> None:
     """Prepare for request_finished, which names no request. Django sends it right after it has called the closers."""
-    note = partial(_finished.set, (request, may_write))
+    note = partial(_finished.set, _Finished(request, may_write))
     response._resource_closers.append(note)  # type: ignore[attr-defined]
 
 
@@ -180,9 +199,10 @@ def _guard_finish(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[boo
         try:
             yield True
         except Exception as error:
-            if may_write or not _writing:
+            # The receiver may need what a postponed one would have prepared on this node.
+            may_lack_preparation = not may_write and bool(_writing)
+            if not may_lack_preparation:
                 raise
-            # The receiver may need what a postponed one would have prepared.
             logger.info("%s has failed after a request whose view did not run here: %r", name_of(receiver), error)
     if state.stopped_by is None or request is None or not may_write:
         return

@@ -46,18 +46,21 @@ _old_formats: dict[str, float] = {}
 
 
 class Repeats:
-    """The sender's record of one request. `is_unanswered` is True once a primary may have run it."""
+    """The sender's record of one request, from which `next_delivery` chooses how to send it."""
 
     def __init__(self, settings: LiteFSSettings) -> None:
+        # True once a primary may have run the request. From then on, the id stays the same.
         self.is_unanswered = False
         self._settings = settings
+        # The id of the last delivery, or "" if it had none.
         self._id = ""
-        self._may_run = True
+        # False once the one repeat is used up, or the request may have killed a server. Only questions follow.
+        self._may_run_again = True
         # The node that has not answered, until it is seen to be unavailable.
         self._silent_node: str | None = None
 
     @property
-    def is_possible(self) -> bool:
+    def has_id(self) -> bool:
         """True if the request was sent with an id. Otherwise, its outcome cannot be checked."""
         return bool(self._id)
 
@@ -65,9 +68,11 @@ class Repeats:
         """Return how the request goes to this node; None if it needs no id, or the node cannot store one."""
         if self.is_unanswered:
             # A primary that has stayed available may still run the view, or has lost only a worker.
-            may_run = self._may_run and primary != self._silent_node
+            may_run = self._may_run_again and primary != self._silent_node
             return Delivery(self._id, DeliveryKind.REPEAT if may_run else DeliveryKind.QUESTION)
-        if primary == self._settings.cluster.this_name or time.monotonic() < _old_formats.get(primary, 0):
+        is_this_node = primary == self._settings.cluster.this_name
+        has_old_format = time.monotonic() < _old_formats.get(primary, 0)
+        if is_this_node or has_old_format:
             self._id = ""
             return None
         self._id = request_ids.new_id()
@@ -84,7 +89,7 @@ class Repeats:
         """Record that the view has ended, but its node cannot tell if it is saved."""
         self.is_unanswered = True
         if delivery is not None and delivery.kind is DeliveryKind.REPEAT:
-            self._may_run = False
+            self._may_run_again = False
 
     def record_silence(self, primary: Node, delivery: Delivery | None, *, has_timed_out: bool) -> Steps[None]:
         """Record that the connection has ended without an answer."""
@@ -101,7 +106,7 @@ class Repeats:
             yield Sleep(_DYING_TIME)
             is_suspect = yield RunInThread(partial(self._is_litefs_running, primary.name))
         if is_suspect:
-            self._may_run = False
+            self._may_run_again = False
 
     def _is_only_server_silent(self, primary: Node) -> bool:
         assert primary.url is not None
@@ -132,12 +137,14 @@ def find_earlier_run(request: HttpRequest, delivery: Delivery, state: RequestSta
         log.log_response_or_print(request, response)
         return response
 
+    # An earlier run has committed something, but perhaps none of the visitor's changes.
     has_committed = any(marker.key == delivery.id for marker in markers)
     # Commits to other databases leave no marker.
     may_have_committed = len(databases) < len(connections.all()) or request_ids.is_expired(delivery.id)
     if has_committed or may_have_committed or delivery.kind is DeliveryKind.QUESTION:
         raise Abort(error_pages.UNKNOWN)
-    # The remaining markers are those of receivers of request_started, which this run skips.
+    # The remaining markers are those of receivers of request_started, which this run skips. After the id, their keys
+    # have the side effects so far (`receivers.run_postponed`).
     for marker in markers:
         state.side_effects.merge(marker.key.removeprefix(delivery.id))
     state.side_effects.begin_attempt()

@@ -1,4 +1,14 @@
-"""Sending a request to the primary, with retries while no primary accepts it."""
+"""Sending a request to the primary, with retries while no primary accepts it.
+
+Each attempt has one of four results, which are also the labels of the metric `forwarded_requests`:
+
+- answered: the client gets the response.
+- unreachable: nothing was sent, so the request can be sent again.
+- refused: the node has not run the request, so it can be sent again.
+- connection_lost: the request may be saved. repeating.py decides how it is sent again.
+
+All times are values of time.monotonic(), except those in a signature, which another node compares with its clock.
+"""
 
 from __future__ import annotations
 
@@ -41,27 +51,29 @@ MIN_CONNECT_TIMEOUT = 0.1
 LONG_READ_TIMEOUT = 3600.0
 # Bytes. A larger body takes several round trips anyway, and the tunnel could lose a response that comes before its end.
 MAX_TUNNELED = 64 << 10
+# The part of STOP_TIMEOUT for which a request waits on a node that is stopping (docs/reference/supervisor.md).
+_SHARE_OF_STOP_TIMEOUT = 0.25
 
 # Names of nodes to which something on the way changes headers or the path.
 _changed_on_way: set[str] = set()
 
 
 class Forwarder:
-    """Sends one request to the primary.
-
-    `error_page` is the response if no primary accepts the request.
-    """
+    """Sends one request to the primary. flow.py calls `forward` for a write, and `try_once` for a read."""
 
     def __init__(self, settings: LiteFSSettings, original: OriginalRequest, wait: Wait) -> None:
         self.settings = settings
         self.original = original
         self.wait = wait
+        # The response if no primary accepts the request. It has the reason of the last refusal, or of the last stop.
         self.error_page = error_pages.NOT_AVAILABLE
         self.repeats = Repeats(settings)
         # Well below the timeout for a response, to be sure that nothing was sent.
         self._connect_timeout = min(CONNECT_TIMEOUT, settings.forwarding_timeout / 2)
+        # The start of the request, without the time of its upload. The limit for a slow view counts from here.
         self._began = time.monotonic()
-        # The first signature expires soon, so a primary that was frozen does not start a request after its 504.
+        # Seconds to add to a signature's lifetime, once one has expired in the primary's queue. The first signature
+        # expires soon, so a primary that was frozen does not start a request after its 504.
         self._queue_time = 0.0
 
     def is_this_node(self, primary: Node | None) -> bool:
@@ -81,6 +93,7 @@ class Forwarder:
             if primary is None:
                 self.repeats.record_unavailable()
             elif self.is_this_node(primary):
+                # If another primary has not answered, this node has to look for the id before it runs the view.
                 self.original.delivery = self.repeats.next_delivery(primary.name)
                 return None
             elif not self._has_route(primary):
@@ -90,7 +103,7 @@ class Forwarder:
                 response = yield from self._send(primary, connect_timeout)
                 if response is not None:
                     return response
-                if self.repeats.is_unanswered and not self.repeats.is_possible:
+                if self.repeats.is_unanswered and not self.repeats.has_id:
                     raise Abort(error_pages.UNKNOWN)
             primary = None
             yield from self.pause_or_abort()
@@ -150,16 +163,16 @@ class Forwarder:
 
     def _check_wait(self, timeout: float) -> None:
         """Raise Abort if the request has waited for `timeout` seconds, or may not wait for another reason."""
-        patience = self.settings.stop_timeout / 4
-        # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
         waited = self.wait.waited
+        # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
+        patience = self.settings.stop_timeout * _SHARE_OF_STOP_TIMEOUT
         must_stop = waited > patience and NodeFile(self.settings.run_path).is_stopping()
         if waited >= timeout or must_stop:
             reasons = "".join(f"; {reason}" for reason in self.wait.unreachable.values())
             limit = patience if must_stop else timeout
             logger.warning("%s found no primary within %g s%s", describe(self.original.request), limit, reasons)
             raise Abort(self.error_page)
-        may_wait = self.wait.join_queue()
+        may_wait = self.wait.count_as_waiting()
         if not may_wait:
             warn_rarely("%d requests are waiting for a primary, rejecting others", self.settings.max_waiting_requests)
             raise Abort(self.error_page)
@@ -189,12 +202,13 @@ class Forwarder:
                 f"cannot connect to {primary.name} at {redacted(primary.url)} ({error})"
             )
             return None
-        signer = signing.get_signer(self.settings.secrets)
+
         if holds.is_hold(response.hold, hop, primary.url):
+            # The primary waits for a migration. This is a refusal, too, after which the request may wait for longer.
             self.wait.extend(holds.time_left(self.original.request.META.get("HTTP_X_REQUEST_START", "")))
-        # Otherwise, only a signed refusal shows that nothing was done. A view or a proxy may send the same status.
-        elif response.refusal is None or not signer.is_refusal(response.refusal, hop):
+        elif not self._is_signed_refusal(response, hop):
             return (yield from self._check_answer(primary, response, began))
+
         metrics.observe_duration(metrics.forwarded_requests, began, "refused")
         if response.status_code == VALUE_CHANGED_STATUS:
             self._change_envelope(primary, response)
@@ -203,23 +217,28 @@ class Forwarder:
         self._handle_refusal(primary, response, began)
         return None
 
+    def _is_signed_refusal(self, response: PrimaryResponse, hop: str) -> bool:
+        """Return True if the node proves that it has done nothing. A view or a proxy may send the same status."""
+        signer = signing.get_signer(self.settings.secrets)
+        return response.refusal is not None and signer.is_refusal(response.refusal, hop)
+
     def _change_envelope(self, primary: Node, refusal: PrimaryResponse) -> None:
         """Prevent this refusal for the next envelope. Another thread may have received the same one. Raise Abort."""
         close_resources(refusal)
-        if refusal.outcome is not None or self.original.delivery is None:
+        # Formats 6 and 7 refuse each request with an id in this way (envelope.py). Only later ones send an outcome.
+        is_id_refused = self.original.delivery is not None and refusal.outcome is None
+        if not is_id_refused:
             _changed_on_way.add(primary.name)
         elif self.repeats.is_unanswered:
+            # Without the id, this primary could save the request a second time.
             raise Abort(error_pages.UNKNOWN)
         else:
-            # Format 7 refuses each request with an id in this way (envelope.py).
             self.repeats.record_old_format(primary.name)
 
     def _check_answer(self, primary: Node, response: PrimaryResponse, began: float) -> Steps[HttpResponseBase | None]:
         """Return the response; None if the request's outcome is still open."""
-        # A response without an outcome comes from the server or a proxy, so it does not cover an earlier run.
-        is_usable = not self.repeats.is_unanswered and response.status_code not in PROXY_ERRORS
-        is_final = is_usable if response.outcome is None else response.outcome != signing.OPEN
-        if is_final or self.original.delivery is None:
+        # A request without an id cannot be sent again, so any response is its last.
+        if self.original.delivery is None or self._is_final(response):
             metrics.observe_duration(metrics.forwarded_requests, began, "answered")
             return response
         close_resources(response)
@@ -229,11 +248,19 @@ class Forwarder:
             error = ConnectionLost(f"its server or a proxy has sent the status {response.status_code}")
             yield from self._handle_silence(primary, error, began)
         else:
+            # The view has ended, but its node cannot tell if the commit is saved.
             metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
             self.original.side_effects.merge(response.side_effects)
             self._exclude_time_in_view(began)
             self.repeats.record_open_outcome(self.original.delivery)
         return None
+
+    def _is_final(self, response: PrimaryResponse) -> bool:
+        """Return True if the response to a request with an id tells the client what has happened."""
+        if response.outcome is not None:
+            return response.outcome != signing.OPEN
+        # This response comes from the server or a proxy, so it does not cover an earlier run.
+        return not self.repeats.is_unanswered and response.status_code not in PROXY_ERRORS
 
     def _handle_silence(self, primary: Node, error: ConnectionLost, began: float) -> Steps[None]:
         metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
@@ -244,7 +271,10 @@ class Forwarder:
         yield from self.repeats.record_silence(primary, self.original.delivery, has_timed_out=has_timed_out)
 
     def _exclude_time_in_view(self, began: float) -> None:
-        """Exclude the view's time from the wait, but only once: otherwise a silent primary could extend it forever."""
+        """Exclude the view's time from the wait, but only once: otherwise a silent primary could extend it forever.
+
+        Call this before `repeats` records the attempt, which sets `is_unanswered`.
+        """
         if not self.repeats.is_unanswered:
             self.wait.exclude_time_since(began)
 
@@ -288,7 +318,7 @@ class Forwarder:
             timeout=LONG_READ_TIMEOUT if self.original.is_long_read else self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
             # A slow view on the primary must not keep other requests from being sent.
-            on_connected=self.wait.leave_queue,
+            on_connected=self.wait.stop_counting,
             # The former primary may be cut off, or its threads may all wait for this node.
             should_give_up=OldPrimaryTimeout(
                 partial(node.has_successor, primary.name),

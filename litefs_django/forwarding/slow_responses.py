@@ -87,13 +87,15 @@ class Extension:
     timeout: float
     began: float
 
-    last_deadline: ClassVar[float] = -inf  # of all requests that this process has extended
+    # The latest deadline that this process has extended. Until then, server/watchdog.py takes no worker for stuck.
+    last_deadline: ClassVar[float] = -inf
 
     def __call__(self, left: float) -> float:
         """Return the seconds to add to a timeout that expires in `left` seconds. Never block."""
         now = time.monotonic()
         deadline = now + left
         limit = self.began + LONGEST_WAIT
+        # The last sign of life has restarted the timeout. Only an answer after _SILENCE from then restarts it again.
         restarted_at = deadline - self.timeout
         silent_at = restarted_at + _SILENCE
         if now < silent_at or deadline >= limit:

@@ -1,4 +1,11 @@
-"""Limits for requests that wait for a primary: how long, and how many at once."""
+"""Limits for requests that wait for a primary. Each request has a `Wait`, which applies three of them:
+
+- The *timeout* limits how long the request waits.
+- The *count* of waiting requests limits how many threads they take from the reads.
+- The *queue* of turns.py limits how many of them make an attempt at once.
+
+All times are values of time.monotonic().
+"""
 
 from __future__ import annotations
 
@@ -27,13 +34,19 @@ SILENT_PRIMARY_TIMEOUT = 0.5  # if it does not react to a health check either
 
 # Seconds in all. A request that only waits for its turn may exceed its timeout, but a deployed Caddy gives up at 90 s.
 LONGEST_QUEUE = 80.0
+# Seconds between two checks of a request that waits for its turn.
+CHECK_INTERVAL = 0.25
+_CHECK_INTERVAL_IN_LONG_QUEUE = 1.0
 
 # This package's workers set this for each request. In that context, the request leaves its place to other requests.
 parking = ContextVar[Callable[[], AbstractContextManager[None]] | None]("parking", default=None)
 
+# Protects the next two.
 _lock = threading.Lock()
-_waiting: dict[Wait, float] = {}  # time.monotonic() when the wait began
-_paused: set[Wait] = set()  # those that have paused since one of them last left the queue
+# The requests that count as waiting, each with the start of its wait.
+_waiting: dict[Wait, float] = {}
+# The waiting requests that have paused since any of them has stopped waiting. Their `unreachable` is still believed.
+_paused: set[Wait] = set()
 
 
 def find_limit(settings: LiteFSSettings, *, holds_thread: bool) -> int | None:
@@ -55,10 +68,13 @@ class Wait:
     def __init__(self, timeout: float, limit: int | None, *, is_call: bool = False) -> None:
         # Error messages of nodes that did not accept a connection, by name.
         self.unreachable: dict[str, str] = {}
+        # `extend` adds to both this and the deadline, so that `waited` stays the same.
         self.timeout = timeout
         self._limit = limit
         self._is_call = is_call
+        # The place in the queue, or the running turn. None before the request's first.
         self._turn: turns.Turn | None = None
+        # None until `start`.
         self._deadline: float | None = None
         self._is_extended = False
         self._next_pause = FIRST_PAUSE
@@ -92,7 +108,7 @@ class Wait:
             self._deadline += time.monotonic() - began
 
     def next_pause(self) -> float:
-        """Return the seconds to sleep before the next attempt."""
+        """Record that an attempt has failed, and return the seconds to sleep before the next one."""
         with _lock:
             if self in _waiting:
                 _paused.add(self)
@@ -100,13 +116,14 @@ class Wait:
         self._next_pause = min(pause * PAUSE_GROWTH, MAX_PAUSE)
         return max(0.0, min(pause, self.left))
 
-    def join_queue(self) -> bool:
-        """Count this request as waiting until it leaves. Return False if `limit` others wait longer than GRACE."""
+    def count_as_waiting(self) -> bool:
+        """Count this request until `stop_counting`. Return False if `limit` others have waited longer than GRACE."""
         if self._is_call:
             return True
         now = time.monotonic()
+        started_at = now if self._deadline is None else self._deadline - self.timeout
         with _lock:
-            began = _waiting.setdefault(self, now if self._deadline is None else self._deadline - self.timeout)
+            began = _waiting.setdefault(self, started_at)
             if self._limit is None:
                 return True
             # Only requests before this one count, so that the oldest ones keep waiting.
@@ -115,7 +132,10 @@ class Wait:
         return len(ahead) < self._limit
 
     def should_skip(self, node: str) -> bool:
-        """Return True if the node is unreachable for a waiting request, and this request does not wait yet."""
+        """Return True if the node is unreachable for a waiting request, and this request does not wait yet.
+
+        A connection to a dead machine takes seconds to fail, so only the requests that count as waiting try one.
+        """
         if self._is_call:
             return False
         with _lock:
@@ -143,7 +163,8 @@ class Wait:
         while not turn.begun.done():
             check(max(self.timeout, LONGEST_QUEUE))
             # In a long queue, the others wake often enough. But a request beyond the limit must free its thread soon.
-            interval = GRACE if self._limit is None and turns.is_queue_long() else MAX_PAUSE
+            may_sleep_long = self._limit is None and turns.is_queue_long()
+            interval = _CHECK_INTERVAL_IN_LONG_QUEUE if may_sleep_long else CHECK_INTERVAL
             yield WaitFor(turn.begun, interval)
             turns.advance()
 
@@ -152,7 +173,7 @@ class Wait:
         if self._turn is not None:
             self._turn.is_in_vain = is_in_vain
 
-    def leave_queue(self) -> None:
+    def stop_counting(self) -> None:
         """Stop counting this request as waiting, because a node processes it. It keeps its turn."""
         with _lock:
             if _waiting.pop(self, None) is not None:
@@ -161,7 +182,7 @@ class Wait:
 
     def end(self) -> None:
         """Note that the request has its response."""
-        self.leave_queue()
+        self.stop_counting()
         self._end_turn()
 
     def _end_turn(self) -> None:

@@ -38,10 +38,10 @@ def test_the_next_node_skips_each_effect_as_often_as_it_was_done() -> None:
     second = SideEffects(str(first))
     second.begin_attempt()
     assert [second.skip(name) for name in ("mail", "other", "mail", "mail", "hook")] == [True, False, True, False, True]
-    assert not second.forbid_forwarding
+    assert not second.prevents_forwarding
     for number in range(MAX_EFFECTS):
         second.add(str(number))
-    assert second.forbid_forwarding
+    assert second.prevents_forwarding
     redirected = SideEffects(str(first))
     redirected.can_travel = False
-    assert redirected.forbid_forwarding
+    assert redirected.prevents_forwarding

@@ -54,7 +54,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     monkeypatch.setattr(receivers, "_writing", set())
     receivers.track()
     yield server
-    receivers._finished.set((None, True))
+    receivers._forget_last_response()
 
 
 def write(rows: list[str], row: str, **arguments: Any) -> None:

@@ -108,7 +108,7 @@ def test_attempts_to_reach_a_replaced_primary_keep_no_turn(begin: Begin, monkeyp
     monkeypatch.setattr(node, "has_successor", replaced.__contains__)
     writes = fail_all(begin, TURNS + 1)
     assert sending(writes) == sending(writes) == writes[:TURNS]
-    assert writes[-1].step == WaitFor(ANY, waiting.MAX_PAUSE)
+    assert writes[-1].step == WaitFor(ANY, waiting.CHECK_INTERVAL)
     replaced.add("web2")
     assert sending(writes) == writes
 

@@ -24,17 +24,17 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Wait]]:
 
 
 def test_first_requests_keep_waiting(waits: list[Wait]) -> None:
-    assert [wait.join_queue() for wait in waits] == [True] * 3, "none has waited longer than GRACE"
+    assert [wait.count_as_waiting() for wait in waits] == [True] * 3, "none has waited longer than GRACE"
     time.sleep(0.02)
-    assert [wait.join_queue() for wait in waits] == [True, True, False]
+    assert [wait.count_as_waiting() for wait in waits] == [True, True, False]
     waits[0].end()
-    assert waits[2].join_queue()
+    assert waits[2].count_as_waiting()
 
 
 def test_no_limit_without_threads(waits: list[Wait]) -> None:
-    assert all(wait.join_queue() for wait in waits)
+    assert all(wait.count_as_waiting() for wait in waits)
     time.sleep(0.02)
-    assert Wait(20, limit=None).join_queue()
+    assert Wait(20, limit=None).count_as_waiting()
 
 
 def test_no_pause_after_the_deadline() -> None:
@@ -48,13 +48,13 @@ def test_no_pause_after_the_deadline() -> None:
 def test_new_requests_skip_unreachable_node(waits: list[Wait]) -> None:
     first, second, _ = waits
     first.unreachable["web2"] = "Connection refused"
-    assert first.join_queue()
+    assert first.count_as_waiting()
     first.next_pause()
     assert second.should_skip("web2")
     assert not second.should_skip("web3")
-    assert second.join_queue()
+    assert second.count_as_waiting()
     assert not second.should_skip("web2")
-    second.leave_queue()
+    second.stop_counting()
     assert not second.should_skip("web2"), "a waiting request has connected"
 
 
