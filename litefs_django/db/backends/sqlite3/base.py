@@ -83,6 +83,9 @@ class DatabaseWrapper(InterruptibleWrapper):
     _checks_foreign_keys = True
     # True if another backend adds to get_new_connection().
     _prepares_connections = False
+    # False in `connect` until Django has set the connection up. The receivers of connection_created run after that.
+    _is_initialized = False
+    # None if the pool will not keep the current connection.
     _pool_entry: Entry | None = None
 
     client_class = DatabaseClient
@@ -187,6 +190,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         self._is_initialized = True
 
     def connect(self) -> None:
+        """Open a connection. If an exception other than a database error leaves it half set up, close it again."""
         old = self.connection
         self._is_initialized = False
         try:

@@ -56,6 +56,10 @@ class _State(NamedTuple):
         return int(self.position[:16], 16)
 
 
+# No database is in this state, so the first comparison with it always finds a change.
+_UNKNOWN_STATE = _State(position=b"", changes=0, frames=0, salt=b"")
+
+
 class _Caches(NamedTuple):
     """Identifies the pages and the schema that SQLite has cached."""
 
@@ -71,6 +75,9 @@ _schemas: dict[Path, tuple[bytes, int]] = {}
 class ChangeDetector:
     """Compares a database with the one that a connection has last seen. Create it before SQLite opens the file.
 
+    A read-only connection calls `detect_replacement`, because LiteFS changes its database. A writable one calls
+    `detect_new_log`, which only shows that the node may have been a replica meanwhile.
+
     The methods raise OSError if LiteFS has stopped. While nothing changes, they only read Linux's cache.
     """
 
@@ -78,9 +85,13 @@ class ChangeDetector:
         self.file = FileHandle(database_file.path)
         self._connection = connection
         self._path = database_file.path
-        self._index: int | None = None  # SQLite's own descriptor
+        # SQLite's own descriptor of the -shm file. None without WAL mode.
+        self._index: int | None = None
+        # A descriptor of LiteFS's -pos file. None for a writable connection in WAL mode, which needs only the index.
         self._position: int | None = None
+        # The state that the next check compares with. None before `start` and after `stop`: checks then find nothing.
         self._seen: _State | None = None
+        # SQLite's caches in that state. None for a writable connection, and if the site's authorizer hides them.
         self._caches: _Caches | None = None
 
     def start(self, index: int | None, *, is_writable: bool) -> None:
@@ -89,10 +100,10 @@ class ChangeDetector:
         if index is None or not is_writable:
             self._position = os.open(f"{self._path}-pos", os.O_RDONLY)
         if is_writable:
-            # Start with an impossible state, because the role may have changed already.
-            self._seen = _State(b"", 0, 0, b"")
+            # The role may have changed already.
+            self._seen = _UNKNOWN_STATE
         else:
-            self._compare_caches()
+            self._advance_if_caches_followed()
 
     def stop(self) -> None:
         """Call this before SQLite closes the connection, and close `file` afterwards."""
@@ -109,6 +120,7 @@ class ChangeDetector:
             return False
         state = self._read_state()
         self._seen = state
+        # SQLite gives each new WAL another salt. If the WAL is or was empty, any difference may mean a new one.
         if seen.frames and state.frames:
             return state.salt != seen.salt
         return state != seen
@@ -127,7 +139,10 @@ class ChangeDetector:
         if seen is None:
             return False
         state = self._read_state()
-        if seen.frames or state.frames or not state.position or state.position == seen.position:
+        if seen.frames or state.frames:
+            # With frames in the WAL, this node is or was the primary.
+            return False
+        if not state.position or state.position == seen.position:
             return False
         transactions = state.txid - seen.txid
         # LiteFS counts a change in the index for each transaction, just after it has set the position.
@@ -140,7 +155,7 @@ class ChangeDetector:
             return False
         if self.has_jumped():
             return True
-        have_caches_followed = self._compare_caches()
+        have_caches_followed = self._advance_if_caches_followed()
         return not have_caches_followed
 
     def _read_state(self) -> _State:
@@ -150,7 +165,7 @@ class ChangeDetector:
         header = b"" if index is None else os.pread(index, _HEADER.size, 0)
         return _State(text, *_HEADER.unpack(header.ljust(_HEADER.size, b"\0")))
 
-    def _compare_caches(self) -> bool:
+    def _advance_if_caches_followed(self) -> bool:
         """Return True if SQLite's caches have followed the database. The next comparison then starts from here."""
         lock = sqlite3.Cursor(self._connection)
         try:
@@ -161,12 +176,16 @@ class ChangeDetector:
             # The site's authorizer forbids these queries.
             state = self._read_state()
             caches = None
-        if self._seen and self._caches and caches:
+
+        seen = self._seen
+        earlier = self._caches
+        if seen and earlier and caches:
             # With frames in the WAL, this node is the primary, whose position also changes during a read.
-            has_moved = state.position != self._seen.position and not state.frames and not self._seen.frames
-            if has_moved and caches.data_version == self._caches.data_version:
-                return False
-            if caches.schema != self._caches.schema and caches.schema_version <= self._caches.schema_version:
+            has_moved = state.position != seen.position and not state.frames and not seen.frames
+            has_old_pages = has_moved and caches.data_version == earlier.data_version
+            # A transaction that changes the schema raises its version. Only a snapshot does not.
+            has_old_schema = caches.schema != earlier.schema and caches.schema_version <= earlier.schema_version
+            if has_old_pages or has_old_schema:
                 return False
         self._seen = state
         self._caches = caches
@@ -185,6 +204,7 @@ class ChangeDetector:
 
     def _read_schema(self, state: _State) -> int:
         """Return the schema's hash. If the schema has a new version, SQLite also loads it."""
+        # Skip the query if another connection has found this one's schema at the same position.
         if self._caches and not state.frames and _schemas.get(self._path) == (state.position, self._caches.schema):
             return self._caches.schema
         schema = hash(sqlite3.Cursor(self._connection).execute(_SCHEMA).fetchone())

@@ -33,7 +33,8 @@ _REPEATABLE = {"cache_spill", "case_sensitive_like", "secure_delete", *_REVERSIB
 _CUSTOMIZING = {StatementKind.ATTACH, StatementKind.WRITE}
 
 _TOTAL_CHANGES: Any = sqlite3.Connection.total_changes
-# Only a write sets the counters. An attached database leaves no trace, unlike a temporary table.
+# SQLite has no function that sets last_insert_rowid() or changes(). So this script inserts a row with that rowid, and
+# then changes it that many times. An attached database leaves no trace, unlike a temporary table.
 _SET_COUNTERS = """
     ATTACH ':memory:' AS litefs_counters;
     CREATE TABLE litefs_counters.t (x);
@@ -45,7 +46,8 @@ _SET_CHANGES = """
     WITH RECURSIVE n(i) AS (SELECT {rowid} UNION ALL SELECT i FROM n LIMIT {changes})
         REPLACE INTO litefs_counters.t (rowid) SELECT i FROM n
 """
-_SET_USUAL_CHANGES = {0: "DELETE FROM litefs_counters.t WHERE 0", 1: ""}  # these take less time
+# Quicker statements for the usual numbers. The INSERT has already changed one row.
+_SET_USUAL_CHANGES = {0: "DELETE FROM litefs_counters.t WHERE 0", 1: ""}
 
 
 def _script_for_counters(rowid: int, changes: int) -> str:
@@ -55,6 +57,13 @@ def _script_for_counters(rowid: int, changes: int) -> str:
 
 class Setup:
     """The changes that the site has made to a connection: by OPTIONS, by receivers of connection_created, and later.
+
+    A connection goes through three phases. In the first two, some PRAGMAs leave it usable for the pool and for groups:
+
+    1. OPTIONS["init_command"] runs, until `end_options`. The pool reuses a connection only with the same OPTIONS, so
+       these PRAGMAs can stay.
+    2. The receivers of connection_created run. They do so again at each reuse, so their PRAGMAs must be reversible.
+    3. The site uses the connection. Any setting is custom.
 
     - `is_complete`: False while OPTIONS["init_command"] or a receiver runs
     - `pragmas`: the statements that give another connection the same settings
@@ -66,19 +75,19 @@ class Setup:
         self.is_custom = False
         self.pragmas: list[str] = []
         self._connection = connection
-        # The statements that undo the receivers' PRAGMAs. None before `end_options`.
-        self._reversals: list[str] | None = None
+        self._is_in_options = True
+        # The statements that undo the receivers' PRAGMAs, which are the last ones in `pragmas`.
+        self._reversals: list[str] = []
 
     def end_options(self) -> None:
         """Record that Django has added its functions, and has run OPTIONS["init_command"]."""
-        self._reversals = []
+        self._is_in_options = False
         self.is_complete = True
 
     def note_statement(self, kind: StatementKind | None, sql: str) -> None:
         """Record how a statement will change the connection. Call this before it runs."""
         if kind is not StatementKind.PRAGMA:
-            is_init_command = self._reversals is None
-            if kind in _CUSTOMIZING or (is_init_command and kind is not StatementKind.READ):
+            if kind in _CUSTOMIZING or (self._is_in_options and kind is not StatementKind.READ):
                 self.is_custom = True
             return
         pragma = parse_pragma(sql)
@@ -86,9 +95,9 @@ class Setup:
             return
         if self.is_complete or self._connection.in_transaction or (pragma.schema or "main") != "main":
             self.is_custom = True
-        elif self._reversals is None and pragma.name in _REPEATABLE:
+        elif self._is_in_options and pragma.name in _REPEATABLE:
             self.pragmas.append(sql)
-        elif self._reversals is not None and pragma.name in _REVERSIBLE:
+        elif not self._is_in_options and pragma.name in _REVERSIBLE:
             (value,) = sqlite3.Cursor(self._connection).execute(f"PRAGMA {pragma.name}").fetchone()
             self._reversals.append(f"PRAGMA {pragma.name} = {value}")
             self.pragmas.append(sql)
@@ -103,14 +112,14 @@ class Setup:
 
 
 class Counters:
-    """Keeps last_insert_rowid(), changes() and total_changes() correct after a group, and on a reused connection.
-
-    `pending` has the first two until `apply`, which must precede the next statement. `offset` is added to the third.
-    """
+    """Keeps last_insert_rowid(), changes() and total_changes() correct after a group, and on a reused connection."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
+        # The first two, if SQLite's own values may be wrong. `apply` sets them, and must precede the next statement.
         self.pending: tuple[int, int] | None = None
+        # Added to SQLite's total_changes(), which cannot be set.
         self.offset = 0
+        # True if no statement can have changed them since the connection was opened or reset.
         self.are_zero = True
         self._connection = connection
 

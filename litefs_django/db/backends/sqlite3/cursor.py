@@ -59,21 +59,25 @@ class GuardedCursor(sqlite3.Cursor):
             role.raise_if_stale()
         if role.role_changes < node.role_changes() and connection.setup.is_complete:
             role.raise_if_stale()
+
         if reads.is_canceling:
             # Otherwise the watcher could also cancel the retry of a read.
             reads.wait_for_cancellation()
         if self._overrides or self._rows or self.is_canceled:
             self._forget_result()
         connection.take_postponed_lock(sql)
+        # From here on, the watcher can cancel this cursor's read.
         reads.cursors[ref(self, reads.forget_cursor)] = time.monotonic()
         # A write counts as a read, too: an IntegrityError shows that a row exists.
         connection.record_read()
+
         # The ORM's queries need no parsing.
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)
             if kind is not StatementKind.READ:
                 self._execute_guarded(kind, sql, parameters)
                 return self
+
         if not connection.in_transaction:
             connection.prepare_read(self)
         try:
@@ -125,9 +129,11 @@ class GuardedCursor(sqlite3.Cursor):
         return True
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
+        """Run anything but a plain read. The connection calls the inner function once it has the locks."""
         connection = self.connection
         execute = super().execute
         fetchall = super().fetchall
+        # At most one error. It waits here while the connection confirms the commit.
         errors: list[BaseException] = []
 
         def run() -> None:
@@ -155,7 +161,8 @@ class GuardedCursor(sqlite3.Cursor):
             self._run(kind, sql, partial(run_locked, connection.reads.statement_lock, run))
         except sqlite3.IntegrityError:
             if self.rowcount >= 0:
-                # The statement has succeeded, and then the COMMIT of `marked_commits` has found a violated key.
+                # The statement has succeeded, and then the COMMIT of `marked_commits` has found a violated key. In
+                # autocommit mode, the statement itself would have failed, so make the cursor look like that.
                 self._overrides = {"rowcount": -1, "lastrowid": self.lastrowid if self.description else last_rowid}
                 self._rows = None
             raise

@@ -1,6 +1,13 @@
 """Completes the steps of Django's connection that a signal handler's exception has interrupted.
 
 atomic() cleans up only after database errors. DESIGN.md describes the rest, under "Signals".
+
+An outermost atomic() block takes these steps. The exception can arrive between any two of them:
+
+1. set_autocommit(False) runs BEGIN, and then sets Django's `autocommit` to False. sqlite3's mode does not change.
+2. Django sets `in_atomic_block`, runs the block, and clears that flag.
+3. Django runs COMMIT or ROLLBACK.
+4. set_autocommit(True) sets sqlite3's mode, which commits an open transaction, and then Django's `autocommit`.
 """
 
 from __future__ import annotations
@@ -25,20 +32,21 @@ class InterruptibleWrapper(base.DatabaseWrapper):
 
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
         """Roll back if the beginning or the end of an outermost atomic() block is interrupted. Both call this."""
-        begins = force_begin_transaction_with_broken_autocommit and not self._is_in_transaction()
+        begins_block = force_begin_transaction_with_broken_autocommit and not self._is_in_transaction()
         try:
-            if autocommit and sys.exception() is not None and self._is_beside_atomic():
+            if autocommit and sys.exception() is not None and self._is_at_edge_of_atomic():
                 # sqlite3 would commit, even if the block's ROLLBACK was interrupted.
                 self._undo_atomic()
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
         except BaseException:
-            if self._is_beside_atomic() or (begins and self.autocommit and self._is_in_transaction()):
+            # In the second case, BEGIN has run, but Django's `autocommit` is unchanged.
+            if self._is_at_edge_of_atomic() or (begins_block and self.autocommit and self._is_in_transaction()):
                 self._undo_atomic()
             raise
 
     def get_autocommit(self) -> bool:
-        if self._is_beside_atomic() and not self._is_in_transaction():
-            # The last step of atomic() has not run.
+        if self._is_at_edge_of_atomic() and not self._is_in_transaction():
+            # Step 4 has not run.
             self.autocommit = True
         return super().get_autocommit()
 
@@ -65,8 +73,8 @@ class InterruptibleWrapper(base.DatabaseWrapper):
     def _is_in_transaction(self) -> bool:
         return self._is_guarded and self.connection is not None and self.connection.reads.was_in_transaction
 
-    def _is_beside_atomic(self) -> bool:
-        """True just before or after an outermost block, which turns autocommit off for Django, but not for sqlite3."""
+    def _is_at_edge_of_atomic(self) -> bool:
+        """True between steps 1 and 4, except in the block. The site's own set_autocommit(False) changes both modes."""
         is_off = self._is_guarded and not self.autocommit and not self.in_atomic_block
         return is_off and self.connection is not None and self.connection.isolation_level is None
 

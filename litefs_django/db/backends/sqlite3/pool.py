@@ -29,18 +29,23 @@ _ROLE_INTERVAL = 0.05  # seconds in which one answer of LiteFS about its role se
 
 @dataclass(eq=False, slots=True)
 class Entry:
-    """A connection that may be reused. `key` is equal for those with the same file and OPTIONS."""
+    """A connection that may be reused."""
 
     connection: GuardedConnection
+    # Equal for connections with the same file and OPTIONS.
     key: Hashable
+    # The result of `_read_schema` when the connection was opened.
     has_statistics: bool
     schema: object
-    last_commit: object = None  # when `schema` was last compared
+    # The result of `ChangeDetector.last_commit` when `schema` was last compared.
+    last_commit: object = None
+    # The time.monotonic() of the last `keep`.
     unused_since: float = 0.0
 
 
 # By process id and key. A child process must not use its parent's connections: another thread can leave one during
 # the fork, and uWSGI forks without calling the functions of os.register_at_fork().
+# There is no lock: a thread owns an entry once it has removed it from its list, and the newest entry is the last.
 _unused: dict[tuple[int, Hashable], list[Entry]] = {}
 # The time at which LiteFS last showed a role, by database and `is_writable`.
 _role_seen_at: dict[tuple[Path, bool], float] = {}
@@ -80,6 +85,7 @@ def keep(entry: Entry) -> bool:
     connection.text_factory = str
     entry.unused_since = time.monotonic()
     entries.append(entry)
+    # Keep only the databases that this process has begun to use last.
     for oldest in list(_unused)[:-_MAX_DATABASES]:
         _close(_unused.pop(oldest, []))
     return True
@@ -134,7 +140,11 @@ def _check_role(connection: GuardedConnection) -> None:
 
 
 def _read_schema(connection: GuardedConnection, has_statistics: bool | None = None) -> tuple[bool, object]:
-    """Return `has_statistics`, and the schema's version with those statistics, which only a new connection loads."""
+    """Return True if the statistics of ANALYZE exist, and a value that changes with them and with the schema.
+
+    Only a new connection loads the statistics. Pass an earlier result as `has_statistics` to save a query: creating or
+    dropping their table changes the schema's version.
+    """
     version = sqlite3.Cursor(connection)
 
     def read(has_statistics: bool | None) -> tuple[bool, object]:

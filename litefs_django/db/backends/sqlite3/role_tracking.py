@@ -13,8 +13,9 @@ from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection
 
-# A generation that no supervisor ever writes.
-_STOPPED = -1
+# The generation of an unusable connection. No supervisor ever writes it, so the one comparison with the node file that
+# precedes each read (cursor.py) also finds such a connection.
+_UNUSABLE = -1
 
 # Nanoseconds after a check of the role in which BEGIN does not repeat it. The check is a twentieth of a short
 # transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
@@ -39,7 +40,12 @@ class RoleTracker:
     """The mount, the role and the database that a connection was opened with.
 
     After a change of the role, an open transaction can still read. After any other change the connection is unusable,
-    even if the new mount or database looks the same.
+    even if the new mount or database looks the same. Both make it *stale*. The checks differ in their evidence:
+
+    - `raise_if_stale` uses the node file and what the other checks have recorded. It is the cheapest.
+    - `check` and `require_primary` also ask LiteFS for the role.
+    - `raise_if_replaced` looks at the database's files, after a read has begun.
+    - `is_stale` is for the watcher's thread, which must not use the connection.
     """
 
     connection: sqlite3.Connection
@@ -48,12 +54,13 @@ class RoleTracker:
     device: int  # the mount's st_dev
     generation: int | None  # the supervisor's number for the mount; None without a supervisor
     role_changes: int  # from the node file, before the role was read
-    has_changed: bool = False
-    _cause = Change.STOP  # once the connection is unusable
+    has_changed: bool = False  # True once a check has found another role, or a replaced database
+    _cause = Change.STOP  # the reason why the connection is unusable, unless `mark_unusable` gives another one
 
     def __post_init__(self) -> None:
         self.node_file = self.database_file.node_file
         self.writes_file = self.database_file.writes_file(self.generation)
+        # With Raft, the number of the last grant whose history the databases share.
         self._history = self.node_file.history()
         self.changes = ChangeDetector(self.connection, self.database_file)
         # The count is odd on the primary. If it disagrees, the supervisor has not counted the last change yet.
@@ -69,7 +76,7 @@ class RoleTracker:
         """Return this node's current role, and record whether it has changed."""
         role = self.database_file.role(self.device)
         if role is Role.GONE:
-            self.generation = _STOPPED
+            self.generation = _UNUSABLE
         elif self.is_writable != (role is Role.PRIMARY):
             self.has_changed = True
         _confirmed_at[self.database_file.path] = boottime_ns() if role is Role.PRIMARY else 0
@@ -94,11 +101,11 @@ class RoleTracker:
 
     def mark_unusable(self, cause: Change) -> None:
         self._cause = cause
-        self.generation = _STOPPED
+        self.generation = _UNUSABLE
 
     def is_unusable(self) -> bool:
         """True if LiteFS has stopped, or no longer has this connection's database. Django must open a new one then."""
-        if self.generation == _STOPPED:
+        if self.generation == _UNUSABLE:
             return True
         current = self.node_file.generation()
         if current is None:
@@ -115,7 +122,8 @@ class RoleTracker:
         """True if the running LiteFS has made the connection stale. Uses no SQLite, so any thread can call this."""
         if self.changes.file.is_deleted():
             return True
-        if self.generation not in (_STOPPED, self.node_file.generation()):
+        if self.generation not in (_UNUSABLE, self.node_file.generation()):
+            # The connection belongs to an earlier mount.
             return False
         # With Consul, `_has_left_role` has no history to compare, and without a supervisor not even a count.
         is_unreported = self.generation is None or self.database_file.settings.leader_election == "consul"
@@ -164,7 +172,8 @@ class RoleTracker:
                     self.mark_unusable(Change.ROLE)
         except OSError:
             self.mark_unusable(Change.STOP)
-        if self.generation == _STOPPED:
+        if self.generation == _UNUSABLE:
+            # This makes `is_stale` true, so that the watcher closes the connection.
             self.has_changed = True
             self.raise_if_stale()
 

@@ -17,8 +17,8 @@ from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
 
-_PAUSE = 0.002  # seconds
-_POSITION_INTERVAL = 0.1
+_PAUSE = 0.002  # seconds between two checks of the node file
+_POSITION_INTERVAL = 0.1  # seconds between two checks of the position, each of which is work for LiteFS
 _MAX_WAIT = 60.0  # seconds; MAX_REPLICATION_WAIT can be infinite
 _CANCELLATION = 3.0  # seconds after MAX_REPLICATION_WAIT in which long_reads.py ends a read
 

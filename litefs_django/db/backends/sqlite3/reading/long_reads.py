@@ -48,26 +48,28 @@ _LIBRARIES = tuple(
 
 
 class OpenReads:
-    """The reads of a connection, which the watcher's thread can cancel.
+    """The reads of a connection, which the watcher's thread can cancel. All times are values of time.monotonic().
 
-    - `statement_lock`: held while SQLite runs a statement or fetches rows; take it with `run_locked`
-    - `cursors`: the time of each cursor's last statement
-    - `last_transaction`: time and place (file and line) of its BEGIN
-    - `canceled_transaction`: the `last_transaction` at the time of the last cancellation
-    - `is_canceling`: True while the watcher cancels reads
+    The connection's statements update `last_transaction`, `was_in_transaction` and `cursors`. Only the watcher writes
+    `canceled_transaction` and `is_canceling`.
     """
 
+    # The time and the place (file and line) of the last BEGIN. Each transaction gets a new tuple, which identifies it.
     last_transaction: tuple[float, str] = (0.0, "")
+    # The `last_transaction` at the last cancellation. So a transaction is canceled while both are the same object.
     canceled_transaction: tuple[float, str] | None = None
     # The watcher reads this copy of `in_transaction`. With SQLite 3.54, the original blocks the whole process until a
     # running statement ends.
     was_in_transaction = False
+    # True while the watcher cancels reads.
     is_canceling = False
 
     def __init__(self, connection: sqlite3.Connection, database_file: DatabaseFile) -> None:
         self._connection = connection
         self.database_file = database_file
+        # Held while SQLite runs a statement or fetches rows. Take it with `run_locked`.
         self.statement_lock = threading.RLock()
+        # The time of each open cursor's last statement.
         self.cursors: dict[ref[Any], float] = {}
         # The callback for a deleted cursor. Its entry may be gone: a copy of `cursors` keeps the reference alive.
         cursors = self.cursors
@@ -107,7 +109,10 @@ class OpenReads:
         return any(cursor.description and cursor.has_rows_left is not False for cursor, _ in self._open_cursors())
 
     def reading_since(self) -> float:
-        """Return the time at which the oldest read began that is surely running; infinity without one."""
+        """Return the time at which the oldest read began that is surely running; infinity without one.
+
+        A report of a long read ends the pauses of other readers, so a cursor that is merely open does not count.
+        """
         if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, _ = self.last_transaction
             return began
@@ -115,6 +120,7 @@ class OpenReads:
         times = [executed for cursor, executed in cursors if cursor.has_rows_left]
         is_idle = run_if_free(self.statement_lock, lambda: None)
         if cursors and not is_idle:
+            # A statement is running, which began no later than the newest one.
             times.append(max(executed for _, executed in cursors))
         return min(times, default=math.inf)
 
@@ -128,8 +134,11 @@ class OpenReads:
                 found.append((cursor, executed))
         return found
 
-    def long_read(self) -> str | None:
-        """Return a description of this connection's oldest read, or None if it is younger than LONG_READ."""
+    def describe_long_read(self) -> str | None:
+        """Return a description of this connection's oldest read, or None if it is younger than LONG_READ.
+
+        Unlike in `reading_since`, each open cursor counts: it may hold the lock. `_cancel_fetch` finds that out.
+        """
         before = time.monotonic() - LONG_READ
         if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, place = self.last_transaction
@@ -151,6 +160,7 @@ class OpenReads:
         wait_for(lambda: not self.is_canceling, _CANCEL_TIMEOUT, _CANCEL_PAUSE)
 
     def _cancel_reads(self) -> None:
+        # Set this before the interrupt, so that `raise_if_interrupted` turns SQLite's error into ReadCanceled.
         self.canceled_transaction = self.last_transaction
         self._connection.interrupt()
         while not self.statement_lock.acquire(timeout=_INTERRUPT_INTERVAL):
@@ -207,6 +217,7 @@ class LongReads:
 
     def __init__(self, settings: LiteFSSettings) -> None:
         self._settings = settings
+        # The time.monotonic() since which each check has found both a long read and blocked replication.
         self._blocked_since: float | None = None
 
     def report(self, connections: list[OpenReads]) -> float:
@@ -228,7 +239,7 @@ class LongReads:
         reads = []
         for connection in connections:
             with suppress(sqlite3.ProgrammingError):  # it is closed
-                if read := connection.long_read():
+                if read := connection.describe_long_read():
                     reads.append((connection, read))
         if not reads or not self._is_replication_blocked():
             self._blocked_since = None

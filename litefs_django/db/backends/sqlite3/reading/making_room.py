@@ -3,6 +3,9 @@
 LiteFS applies a transaction, connects to a primary and changes its role only at a moment when no connection on this
 machine reads from the database. It has no queue, so reads that overlap would keep it out for as long as they last
 (v0.5.14, db.go: AcquireWriteLock). `_litefs/replication/DESIGN.md` explains the times.
+
+A *pause* is a time in which new reads wait. Each process computes the pauses from the same shared times, so they
+coincide on the whole machine. A long pause is *futile* while a read runs that would outlast it (`long_reads.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 
 # Seconds.
-_SHORT_PAUSE = 0.05  # at the beginning of each second; enough for quick queries
+_SHORT_CYCLE = 1.0
+_SHORT_PAUSE = 0.05  # at the beginning of each such cycle; enough for quick queries
 _PATIENCE = 1.0  # before a long pause, so that a single slow read can end without delaying the others
 _LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply the transactions that wait
 _CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
@@ -32,9 +36,10 @@ _SLEEP_GROWTH = 1.1  # the factor from one sleep to the next
 def is_pause(waited: float, since_futile: float) -> bool:
     """Return True if new reads wait now, although no write waits for this node.
 
-    LiteFS has needed its lock for `waited` seconds. `since_futile` is negative while a long pause would not help.
+    LiteFS has needed its lock for `waited` seconds. `since_futile` is the seconds since a long pause was last futile,
+    and is negative while it still is.
     """
-    if waited % 1.0 < _SHORT_PAUSE:
+    if waited % _SHORT_CYCLE < _SHORT_PAUSE:
         return True
     # After a long read, the time counts from its end.
     elapsed = min(waited, since_futile)
@@ -82,6 +87,7 @@ class Room:
         if since <= NOT_WAITING:
             return False
         now = boottime_ns()
+        # The wait is urgent while the cluster's writes depend on it. Otherwise, this value is 0.
         urgent_since = readers_file.urgent_since
         if urgent_since and (now - max(since, urgent_since)) / 1e9 < _URGENT_PAUSE:
             return True

@@ -45,15 +45,19 @@ _opening = threading.RLock()
 class ReadLock:
     """The read lock that this process shares for one database on one mount.
 
-    `period` is a new object each time the lock is taken, and None without the lock. LiteFS changes no page meanwhile.
+    A reader takes the lock in `prepare_read`, and then wakes a thread that releases it in time. That thread lives as
+    long as the additional connection. Only the holder of `mutex` changes the attributes, but any thread may read them.
     """
 
     def __init__(self, path: Path, node_file: NodeFile) -> None:
         self._path = path
         self._node_file = node_file
-        self._expires_at = 0  # boottime_ns()
+        # The boottime_ns() from which the next reader takes the lock again, and the thread releases it.
+        self._expires_at = 0
+        # The additional connection, and a handle that shows if its file was deleted.
         self._connection: sqlite3.Connection | None = None
         self._file: FileHandle | None = None
+        # A new object each time the lock is taken, and None without the lock. LiteFS changes no page meanwhile.
         self.period: object = None
         # Releasing this lock wakes the thread. A signal's exception can break a threading.Event.
         self._asleep = threading.Lock()
@@ -99,6 +103,7 @@ class ReadLock:
         # connection of a former primary can still read, so only the file shows the role.
         if not is_gap and (self._node_file.waiting_since() != 0 or os.stat(self._path).st_mode & WRITABLE):
             self._connection.execute("BEGIN")
+        # BEGIN takes no lock. This read does, and keeps it only inside a transaction.
         self._connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
         if self._connection.in_transaction:
             self.period = object()
@@ -180,6 +185,7 @@ class ReadLock:
         while self._connection is connection:
             if not self._asleep.acquire(timeout=_UNUSED):
                 with self.mutex:
+                    # A reader may have taken the lock, and woken this thread, since the timeout.
                     if self._asleep.locked():
                         self.close()
                 continue

@@ -63,7 +63,10 @@ def _is_plain(kind: type) -> bool:
 
 
 class Statement:
-    """A write outside of a transaction. If it is done without an `outcome`, nothing of it is saved."""
+    """A write outside of a transaction. If it is done without an `outcome`, nothing of it is saved.
+
+    The queue's thread sets `result` and `outcome` while it has taken the statement. The caller reads them afterwards.
+    """
 
     def __init__(self, sql: str, parameters: Any, alias: str) -> None:
         self.sql = sql
@@ -89,9 +92,11 @@ class GroupQueue:
         self.writers: set[object] = set()
         self._alias = alias
         self._connect = connect
+        # Protects `_waiting` and `_thread`. Under it, a statement is either taken by the thread, or withdrawn.
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._waiting: deque[Statement] = deque()
+        # The only thread that may take statements. None while the queue is idle.
         self._thread: threading.Thread | None = None
 
     def run_as_writer(self, write: Callable[[bool], None]) -> None:
@@ -164,6 +169,7 @@ class GroupQueue:
             except RuntimeError:  # too many threads, or the interpreter is shutting down
                 return False
             self._thread = thread
+        # The thread continues only after the caller has released `_lock`, so it finds the statement.
         self._changed.notify_all()
         self._waiting.append(statement)
         return True
@@ -267,12 +273,14 @@ class GroupQueue:
 def _wake_callers(taken: list[Statement]) -> None:
     while taken:
         statement = taken.pop(0)
+        # This comes first: `_leave` would wait for `done` a second time if its caller woke up with `is_taken`.
         statement.is_taken = False
         statement.done.release()
 
 
 _queues: dict[tuple[int, str, Hashable], GroupQueue] = {}
-_unused: dict[GroupQueue, GroupConnection] = {}  # between two groups
+# The connections between two groups. A thread owns one once it has removed it here.
+_unused: dict[GroupQueue, GroupConnection] = {}
 _closing = threading.RLock()  # held while such a connection is closed, and during a fork
 
 

@@ -123,7 +123,13 @@ def store(connection: sqlite3.Connection, counters: Counters, marker: Marker) ->
 
 
 class MarkedCommits:
-    """Adds the markers to each commit of a connection that changes something."""
+    """Adds the markers to each commit of a connection that changes something.
+
+    `wrap` sees each statement but plain reads. It notes the writes, and makes a COMMIT store the markers first. A write
+    in autocommit mode would leave no moment for that, so it gets a transaction of its own.
+
+    A *main write* changes rows, and is no side write (`is_side_write`). Only with one does a marker say "saved".
+    """
 
     def __init__(self, transaction: Transaction, counters: Counters, statement_lock: Any, alias: str) -> None:
         # True while a single statement runs in a transaction that the site has not begun.
@@ -133,11 +139,14 @@ class MarkedCommits:
         self._counters = counters
         self._statement_lock = statement_lock
         self._alias = alias
+
         # The rest describes the current transaction.
+        # total_changes() at its beginning.
         self._changes_before = 0
-        self._has_uncounted_write = False  # total_changes() counts neither DDL nor blobs
+        # True after DDL or a blob, which total_changes() does not count.
+        self._has_uncounted_write = False
         self._has_main_write = False
-        # total_changes() before the last statement. None if that was no main write.
+        # total_changes() before the last write, if that may be a main write. `_check_last_write` decides that.
         self._changes_before_main_write: int | None = None
 
     def wrap(
@@ -151,17 +160,20 @@ class MarkedCommits:
             self._has_uncounted_write = False
             self._has_main_write = False
             self._changes_before_main_write = None
+
         if self._transaction.may_commit(kind) and self._transaction.has_written:
             return partial(run_locked, self._statement_lock, self._commit, statement, request)
         if kind not in (StatementKind.DML, StatementKind.WRITE):
             return statement
-        # After a COMMIT that has failed, this statement sets the counters anew.
+
+        # A COMMIT that has failed has left its values here (`_commit`). This statement sets the counters anew.
         self._counters.pending = None
-        self._count_last_statement()
+        self._check_last_write()
         if not is_side_write(sql):
             self._changes_before_main_write = self._counters.total_changes()
         if kind is StatementKind.WRITE:
             self._has_uncounted_write = True
+
         if not self._transaction.commits_itself(kind):
             return statement
         # A backup and some PRAGMAs cannot run in a transaction. Running them twice has the same result.
@@ -170,8 +182,11 @@ class MarkedCommits:
         run = partial(self._run_in_own_transaction, statement, request)
         return partial(run_locked, self._statement_lock, run_with_cleanup, self._end_own_transaction, run)
 
-    def _count_last_statement(self) -> None:
-        """Call this before the next write: SQLite counts the changes of a RETURNING only after its last row."""
+    def _check_last_write(self) -> None:
+        """Record if the last write was a main write.
+
+        Call this only before the next write or COMMIT: SQLite counts the changes of a RETURNING after its last row.
+        """
         if self._changes_before_main_write not in (None, self._counters.total_changes()):
             self._has_main_write = True
         self._changes_before_main_write = None
@@ -187,6 +202,7 @@ class MarkedCommits:
                 self._commit_own_transaction(request)
 
     def _commit_own_transaction(self, request: RequestState | None) -> None:
+        # The markers will overwrite changes(), but the site must see the value of its own statement.
         rowid, changes = self._counters.read()
         self._transaction.spill_guard.prepare_commit()
         self._store(request)
@@ -206,6 +222,7 @@ class MarkedCommits:
         self.has_own_transaction = False
 
     def _commit(self, commit: Callable[[], T], request: RequestState | None) -> T:
+        # As above, keep the counters of the site's last statement.
         if self._counters.pending is None:
             self._counters.pending = self._counters.read()
         self._store(request)
@@ -218,7 +235,7 @@ class MarkedCommits:
             return
         # total_changes() also counts rows that were rolled back.
         has_saved_rows = has_changed_rows and not self._transaction.spill_guard.has_rolled_back
-        self._count_last_statement()
+        self._check_last_write()
         try:
             for marker in markers_for(request, self._alias, has_saved_rows=has_saved_rows and self._has_main_write):
                 store(self._connection, self._counters, marker)

@@ -71,7 +71,7 @@ class WalIndex:
         self._is_closed = False
         # The committed frames and the log's modification time at the last repair by `try_to_repair`.
         self._checked = (0, 0)
-        # The number of commits at the last call of `_prepare_empty_log`.
+        # The number of commits at the last call of `_prepare_empty_log`. None once the log has frames again.
         self._prepared_at: int | None = None
 
     def close(self) -> None:
@@ -85,7 +85,10 @@ class WalIndex:
                 os.close(descriptor)
 
     def repair(self, timeout: float) -> None:
-        """Add the commit of a writer that died before it had updated the index. Call this with the writer lock.
+        """Make the index safe for the next write. Call this with the writer lock.
+
+        The steps correct an old header, a file that LiteFS has cut, and a missing read mark. The last one adds the
+        commit of a writer that died before it had updated the index.
 
         Wait up to `timeout` seconds for programs that write without that lock. Raise sqlite3.Error or OSError.
         """
@@ -96,6 +99,7 @@ class WalIndex:
         content = _read(index, _READ_MARK.stop)
         frames, copied = _FRAMES.unpack_from(content)
         beginning = wal.read_beginning(log)
+
         if frames and not beginning:
             # The index counts frames, but the log is empty.
             was_outdated = self.discard_if_outdated()
@@ -103,13 +107,16 @@ class WalIndex:
                 # Any transaction makes SQLite rebuild the index.
                 self._run_in_transaction(timeout, lambda connection: None)
                 frames = copied = 0
+
         if frames:
             self._prepare_log(index, beginning)
         else:
             self._prepare_empty_log(index)
+
         if content[_READ_MARK] == _UNUSED_MARK:
             # A writer needs a mark, but SQLite cannot set one while LiteFS sends a copy. 0 is right for any reader.
             os.pwrite(index, bytes(4), _READ_MARK.start)
+
         # The usual case: the next write appends to the log, and nothing follows the last commit there.
         if frames > copied and not wal.has_frame_after(log, frames, beginning):
             return
@@ -147,6 +154,7 @@ class WalIndex:
         self._prepared_at = None
 
     def _prepare_empty_log(self, index: int) -> None:
+        """Do the same for an empty log. It has no beginning to identify it, so the index's counter does that."""
         # Make Linux learn the log's new size now. If it did so during a write, it could zero the written bytes.
         os.stat(f"{self._database_file.path}-wal")
         commits = self.count_commits()
