@@ -40,16 +40,20 @@ class Evidence:
 
     def __init__(self, file: DatabaseFile) -> None:
         self._file = file
+        # A change of either shows that the reads may have come from another copy of the database.
         self._generation = file.node_file.generation()
         self._history = file.node_file.history()
-        self._reads: standby_wait.UnconfirmedReads | None = None
-        self._followed: str | None = None
+        # Only on the primary: the reads, and True if they have to wait for a standby.
+        self._primary_reads: standby_wait.UnconfirmedReads | None = None
         self._has_standby = False
+        # Only on a replica: the primary that it replicates from, if there is one.
+        self._followed: str | None = None
+        # The reason why the role is unknown, if it is. `find_doubt` reports it.
         self._error = ""
         try:
             reads = standby_wait.UnconfirmedReads(file, file.received_file(self._generation))
             if file.is_primary():
-                self._reads = reads
+                self._primary_reads = reads
                 self._has_standby = reads.must_wait
             else:
                 self._followed = self._find_followed()
@@ -68,11 +72,10 @@ class Evidence:
         try:
             position = file.mount.position(file.path.name)
             if position is None or not position.txid:
+                # A database without any transaction has nothing to lose.
                 return "LiteFS has stopped" if file.mount.device() is None else ""
-            if self._reads is not None:
-                standby_wait.wait(file, self._reads.are_received)
-                if not self._has_standby and not file.is_primary():
-                    raise _Doubt("this node has lost the primary role")
+            if self._primary_reads is not None:
+                self._confirm_primary(self._primary_reads)
             else:
                 self._confirm_replica(position)
         except (_Doubt, standby_wait.NotOnStandby, LiteFSApiError, MountError) as error:
@@ -83,6 +86,12 @@ class Evidence:
         """Return the primary's name. A former primary has no lag until it replicates (LiteFS, store.go, setLease)."""
         mount = self._file.mount
         return None if mount.lag() is None else mount.primary_name()
+
+    def _confirm_primary(self, reads: standby_wait.UnconfirmedReads) -> None:
+        """Wait until the standby has the reads. Without a standby, the role is the only evidence. Raise _Doubt."""
+        standby_wait.wait(self._file, reads.are_received)
+        if not self._has_standby and not self._file.is_primary():
+            raise _Doubt("this node has lost the primary role")
 
     def _confirm_replica(self, position: Position) -> None:
         """Wait until the primary and its standbys have this position, in the same history. Raise _Doubt."""

@@ -1,5 +1,18 @@
 """Lets the rows that migrations add to a new table start at 1, although that table has used ids before (DESIGN.md).
 
+For example, a restore goes back to before the table `shop_tag`, whose last id was 50. A migration then creates the
+table again, and adds one row. The values in `sqlite_sequence` are:
+
+    step                        shop_tag   _USED + shop_tag   _NEXT + shop_tag
+    after the restore           50
+    `lower`                                50
+    the migration adds row 1    1          50
+    `restore`                   50         50                 2
+    `finish`                    50
+
+A second migration of the same run would continue with 2, and a visitor's row gets 51. A table is *marked* while it has
+a row with _USED.
+
 All cursors here take Django's placeholders.
 """
 
@@ -50,6 +63,7 @@ def lower(cursor: Any, *, is_atomic: bool) -> bool:
     missing = [name for name in last_ids if name not in existing and not name.startswith(sequences.OURS)]
     _unknown_to_site.update(missing)
     next_ids = _find_marked(last_ids) | dict.fromkeys(missing, 1)
+    # These marked tables have got a row with a higher id since, so they are no longer new.
     for table in _with_prefix(last_ids, _USED).keys() - next_ids.keys():
         _unmark(cursor, table)
     # Without a transaction, visitors could get the lower ids.
@@ -58,6 +72,7 @@ def lower(cursor: Any, *, is_atomic: bool) -> bool:
         sequences.advance(cursor, {_USED + table: last_ids.get(table, 0)})
         _delete(cursor, _NEXT + table)
         _delete(cursor, table)
+        # Without a sequence, SQLite starts with 1.
         if next_ids[table] > 1:
             sequences.advance(cursor, {table: next_ids[table] - 1})
     return bool(lowered)

@@ -39,10 +39,10 @@ _IGNORED = (
 class EffectWatch:
     """Calls `check` before each effect, which an exception prevents.
 
-    The argument is the file that will change, if it existed before the watch. Otherwise, it is "".
+    The argument is the file that will change, if it existed before the watch. Otherwise, it is None.
     """
 
-    def __init__(self, check: Callable[[str], None]) -> None:
+    def __init__(self, check: Callable[[str | None], None]) -> None:
         self._check = check
         self._created: set[str] = set()
 
@@ -66,7 +66,7 @@ class EffectWatch:
         self._created.update(path for path in paths if not os.path.lexists(path))
         can_change = os.path.exists if event in ("os.rename", "shutil.rmtree") else os.path.isfile
         changed = [path for path in paths if path not in self._created and can_change(path)]
-        self._check(changed[0] if changed else "")
+        self._check(changed[0] if changed else None)
 
 
 _current: ContextVar[EffectWatch | None] = ContextVar("effect_watch", default=None)

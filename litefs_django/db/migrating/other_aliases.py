@@ -1,4 +1,12 @@
-"""Stops an operation that runs for several databases from changing one of them twice (DESIGN.md)."""
+"""Stops an operation that runs for several databases from changing one of them twice (DESIGN.md).
+
+Django runs a RunPython once for each database, but `Model.objects` writes to the same one each time. Terms:
+
+- The *alias* is the database that is being migrated. The *target* is the one that a statement uses.
+- The *rivals* are the other databases that also run the operation.
+- The code *knows its alias* once it has used `schema_editor.connection`. Until then, it does the same for each rival.
+- A *probe* calls the code for a rival, and ends the call before its first statement or other effect.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
@@ -39,6 +47,50 @@ class _Acted(BaseException):
     """Ends a probe. The site's `except Exception` does not catch it."""
 
 
+class _Failure(NamedTuple):
+    """The error of a statement that does not fit the tables of its target."""
+
+    target: str
+    error: DatabaseError
+
+
+class _Probes:
+    """Finds out if the operation is *idle* for a rival: its run returns without a statement or another effect."""
+
+    def __init__(self, run: Run, watch: StatementWatch) -> None:
+        self._run = run
+        self._watch = watch
+        self._is_idle: dict[str, bool] = {}
+        # The rival whose probe runs now.
+        self.current: str | None = None
+
+    def was_idle(self, rival: str) -> bool:
+        """Return True if an earlier probe has found the rival idle."""
+        return self._is_idle.get(rival, False)
+
+    def probe(self, rival: str) -> bool:
+        """Return True if the rival is idle. Call its code only the first time."""
+        if rival not in self._is_idle:
+            self.current = rival
+            # Code that fails is not idle. Neither is code that has caught _Acted, for which False is stored already.
+            with suppress(_Acted, Exception), self._watch.nested():
+                self._run(connections[rival].schema_editor())
+                self._is_idle.setdefault(rival, True)
+            self.current = None
+        return self._is_idle.setdefault(rival, False)
+
+    def record_action(self) -> None:
+        """Record that the code of the running probe has tried to act."""
+        assert self.current is not None
+        self._is_idle[self.current] = False
+
+    def end_if_running(self) -> None:
+        """Call this before each statement and each other effect."""
+        if self.current is not None:
+            self.record_action()
+            raise _Acted
+
+
 class AliasGuard:
     """Guards one run of an operation. `parts` are the operations in it that run the site's Python code."""
 
@@ -49,15 +101,22 @@ class AliasGuard:
         self._alias = alias
         self._thread = threading.current_thread()
         self._watch = StatementWatch(self._execute, self._permit_direct_write)
-        # The other databases that also run this operation.
+        self._probes = _Probes(run, self._watch)
         self._rivals = [other for other in _migrated_besides(alias) if self._is_routed_to(other)]
-        self._knows_alias = False  # True once the code has used the schema editor's connection
+
+        # The rest records what the site's code has done so far.
+        self._knows_alias = False
+        # True once a change of a database or of a file was allowed.
         self._has_written = False
-        self._refused = ""  # an alias
-        self._refused_file = ""
-        self._failure: tuple[str, Exception] | None = None  # of the last failed query in another database
-        self._probed = ""  # an alias, during a probe
-        self._is_idle: dict[str, bool] = {}  # the results of the probes
+        # The database and the file whose change was prevented. The code may catch the error, so these decide.
+        self._refused_target: str | None = None
+        self._refused_file: str | None = None
+        # It counts as a refusal only if the code does not catch it.
+        self._last_failure: _Failure | None = None
+
+    @property
+    def _was_stopped(self) -> bool:
+        return self._refused_target is not None or self._refused_file is not None
 
     def run(self, schema_editor: BaseDatabaseSchemaEditor, *, may_skip: bool) -> None:
         """Run the operation. Raise RepeatedMigration if it was stopped, also if the site's code has caught that.
@@ -72,13 +131,14 @@ class AliasGuard:
             with self._observing(schema_editor), self._watch.watching(), EffectWatch(self._check_effect).watching():
                 self._run(schema_editor)
         except Exception as error:
-            if self._failure and self._failure[1] is error:
-                self._refused = self._failure[0]
-            if not (self._refused or self._refused_file):
+            if self._last_failure is not None and self._last_failure.error is error:
+                self._refused_target = self._last_failure.target
+            if not self._was_stopped:
                 raise
             cause = error
+        # Code that does not know its alias does the same for each database. So one complete run undoes it for all.
         is_same_for_all = may_skip and not self._knows_alias
-        if self._refused or self._refused_file:
+        if self._was_stopped:
             is_undone_already = is_same_for_all and _undone_for_all.issuperset(self._parts)
             if self._has_written or not is_undone_already:
                 raise self._as_error() from cause
@@ -106,14 +166,10 @@ class AliasGuard:
         app = self._migration.app_label
         return any(router.allow_migrate(alias, app, **getattr(part, "hints", {})) for part in self._parts)
 
-    def _end_probe(self) -> None:
-        if self._probed:
-            self._is_idle[self._probed] = False
-            raise _Acted
-
-    def _check_effect(self, file: str) -> None:
-        self._end_probe()
-        if not file:
+    def _check_effect(self, file: str | None) -> None:
+        """Let code that does not know its alias change an existing file only in the run for `default`."""
+        self._probes.end_if_running()
+        if file is None:
             return
         if self._alias != DEFAULT_DB_ALIAS and not self._knows_alias:
             self._refused_file = file
@@ -121,7 +177,7 @@ class AliasGuard:
         self._has_written = True
 
     def _execute(self, statement: Statement) -> Any:
-        self._end_probe()
+        self._probes.end_if_running()
         target = statement.connection.alias
         try:
             return self._write(statement) if statement.may_write else statement.execute()
@@ -129,7 +185,7 @@ class AliasGuard:
             # The other database has the tables of earlier or later migrations.
             is_foreign = self._alias not in (target, DEFAULT_DB_ALIAS) and not self._knows_alias
             if is_foreign and getattr(error.__cause__, "sqlite_errorname", "") == "SQLITE_ERROR":
-                self._failure = (target, error)
+                self._last_failure = _Failure(target, error)
             raise
 
     def _write(self, statement: Statement) -> Any:
@@ -138,7 +194,7 @@ class AliasGuard:
         table = found[1] if found else None
         if table and any(cache.get("LOCATION") == table for cache in settings.CACHES.values()):
             return statement.execute()
-        if self._may_repeat(target, table or ""):
+        if self._may_repeat(target, table):
             is_only_run = self._probe_rivals(target)
             if not is_only_run:
                 return self._execute_if_harmless(statement)
@@ -147,16 +203,16 @@ class AliasGuard:
 
     def _permit_direct_write(self, target: str) -> bool:
         """Decide on a write that bypasses Django's cursors. SQLite is compiling it, so no probe can run now."""
-        if self._probed:
-            self._is_idle[self._probed] = False
+        if self._probes.current is not None:
+            self._probes.record_action()
             return False
-        if self._may_repeat(target, ""):
-            self._refused = target
+        if self._may_repeat(target, table=None):
+            self._refused_target = target
             return False
         self._has_written = True
         return True
 
-    def _may_repeat(self, target: str, table: str) -> bool:
+    def _may_repeat(self, target: str, table: str | None) -> bool:
         """Return True if the run for another database may make the same write. DESIGN.md has a table of the cases."""
         if target == self._alias:
             return False
@@ -164,10 +220,11 @@ class AliasGuard:
             return False
         if not self._knows_alias:
             return True
-        if all(self._is_idle.get(alias) for alias in self._rivals_for(target)):
+        if all(self._probes.was_idle(rival) for rival in self._rivals_for(target)):
             return False
         is_repeatable = all(getattr(part, "hints", {}).get("litefs_repeatable") is True for part in self._parts)
-        is_upload = table.startswith("litefs_files_")  # the rows of all databases share one storage
+        # The rows of all databases share one storage.
+        is_upload = table is not None and table.startswith("litefs_files_")
         return not (is_repeatable or is_upload)
 
     def _rivals_for(self, target: str) -> list[str]:
@@ -181,18 +238,7 @@ class AliasGuard:
         """Return True if probes show that the code does nothing in its runs for the other databases."""
         if not self._knows_alias or threading.current_thread() is not self._thread:
             return False
-        return all(self._probe(alias) for alias in self._rivals_for(target))
-
-    def _probe(self, alias: str) -> bool:
-        """Return True if the run for this alias returns without a query or another effect. End it before the first."""
-        if alias not in self._is_idle:
-            self._probed = alias
-            # Code that fails is not idle. Neither is code that has caught _Acted, for which False is stored already.
-            with suppress(_Acted, Exception), self._watch.nested():
-                self._run(connections[alias].schema_editor())
-                self._is_idle.setdefault(alias, True)
-            self._probed = ""
-        return self._is_idle.setdefault(alias, False)
+        return all(self._probes.probe(rival) for rival in self._rivals_for(target))
 
     def _execute_if_harmless(self, statement: Statement) -> Any:
         """Allow a statement that finds no row to change. Raise RepeatedMigration for any other."""
@@ -207,14 +253,20 @@ class AliasGuard:
         return result
 
     def _refuse(self, target: str) -> NoReturn:
-        self._refused = target
+        self._refused_target = target
         raise RepeatedMigration(f"This statement would change database {target!r}.")
 
     def _as_error(self) -> RepeatedMigration:
-        rival = self._refused if self._refused in self._rivals else self._rivals[0]
-        needless = rival if self._alias == DEFAULT_DB_ALIAS else self._alias
-        needed = self._alias if needless == rival else self._rivals[0]
-        target = f"database {self._refused!r}" if self._refused else f"the file {self._refused_file}"
+        refused = self._refused_target
+        rival = refused if refused is not None and refused in self._rivals else self._rivals[0]
+        # The advice keeps the operation for `default` if possible. `default` comes first among the rivals.
+        if self._alias == DEFAULT_DB_ALIAS:
+            needed = self._alias
+            needless = rival
+        else:
+            needed = self._rivals[0]
+            needless = self._alias
+        target = f"the file {self._refused_file}" if refused is None else f"database {refused!r}"
         error = RepeatedMigration(
             f"Migration {self._migration} was stopped, because it could change {target} twice. It "
             f"runs for {self._alias!r} and for {rival!r}, and its code uses {target} while {self._alias!r} is "
