@@ -28,17 +28,19 @@ from litefs_django._litefs.system.mount_table import is_mounted
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 
-# For each test runner: its module, and a module and a function that are on the stack while it runs.
 _TESTSERVER = "django.core.management.commands.testserver"
+# For each test runner: its module, and a module and a function that are on the stack while it runs.
 _TEST_RUNNERS = (
     ("pytest_django", "_pytest.config", "_prepareconfig"),
     ("pytest_django", "_pytest.main", "pytest_cmdline_main"),
     (_TESTSERVER, _TESTSERVER, "handle"),
 )
+# The values of SESSION_ENGINE that do not write to the database.
 _SESSIONS_ELSEWHERE = [f"django.contrib.sessions.backends.{kind}" for kind in ("cache", "file", "signed_cookies")]
-
+# The keys of LITEFS that `settings_for_directories` leaves out.
 _NOT_FOR_DIRECTORIES = ("ALERTS", "BACKUP", "BACKUP_KEEP", "LITEFS_YML", "METRICS", "WRITES")
 
+# By alias, the NAME of each database before a test runner can have replaced it.
 _names_at_setup: dict[str, object] = {}
 _has_test_runner = False  # for the runner's other threads, whose stacks do not show it
 

@@ -1,4 +1,9 @@
-"""Huey's queue in the site's database: `HUEY = {"huey_class": "litefs_django.huey.DatabaseHuey"}`."""
+"""Huey's queue in the site's database: `HUEY = {"huey_class": "litefs_django.huey.DatabaseHuey"}`.
+
+A worker moves its task from Huey's queue into the schedule, in one transaction, and deletes it there when it ends. The
+id of that row is the task's *receipt*, and its timestamp is _RUNNING. So the next consumer finds each task that a crash
+or a failover has interrupted. It sets the timestamp to _DUE, and Huey's scheduler puts the task back into the queue.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import huey
 from django.core.exceptions import ImproperlyConfigured
@@ -29,6 +34,8 @@ if not hasattr(SqliteStorage, "reserve"):
 
 # The timestamp of running tasks in the schedule: in the year 9999.
 _RUNNING = 253_370_764_800
+# The timestamp of tasks that wait to be repeated.
+_DUE = 0
 # The key of the last consumer's current_run_id() in the stored crashes. All other keys are task ids.
 _RUN_ID = ""
 
@@ -53,6 +60,14 @@ class _Cursor:
             # The tables are missing before the first task, and after an import has replaced the database.
             self._create_tables()
             self._cursor.execute(sql, parameters)
+
+
+class _Interrupted(NamedTuple):
+    """A task that waits to be repeated."""
+
+    receipt: int
+    data: bytes
+    was_running: bool  # False if it was already waiting when the last consumer ended
 
 
 class _Postponed(threading.local):
@@ -107,8 +122,8 @@ class DatabaseStorage(SqliteStorage):
 
     def repeat_later(self, receipt: int) -> None:
         """Schedule a running task again, as soon as this worker can write."""
-        sql = "UPDATE schedule SET timestamp = 0 WHERE id = ? AND timestamp = ?"
-        self._postponed.statements.append((sql, [receipt, _RUNNING]))
+        sql = "UPDATE schedule SET timestamp = ? WHERE id = ? AND timestamp = ?"
+        self._postponed.statements.append((sql, [_DUE, receipt, _RUNNING]))
 
     def write_postponed(self) -> None:
         """Run the statements that this worker could not run. Raise OperationalError if it still cannot."""
@@ -127,19 +142,18 @@ class DatabaseStorage(SqliteStorage):
             self._postponed.statements.insert(0, (sql, parameters))
             raise
 
-    def repeat_interrupted(self) -> list[tuple[int, bytes, bool]]:
-        """Schedule the tasks that an earlier consumer has not finished, and release their locks.
-
-        Return the receipt and the data of each task that waits to be repeated, and True if it was running until now.
-        """
+    def repeat_interrupted(self) -> list[_Interrupted]:
+        """Schedule and return the tasks that an earlier consumer has not finished, and release their locks."""
         locks = f"{self.name}.lock."
-        lock_values = [self.name, len(locks), locks]
-        running = [self.name, _RUNNING]
-        self.sql("DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?", lock_values, commit=True)
-        query = "SELECT id, data, timestamp > 0 FROM schedule WHERE queue = ? AND timestamp IN (0, ?) ORDER BY id"
-        found = self.sql(query, running, results=True)
-        self.sql("UPDATE schedule SET timestamp = 0 WHERE queue = ? AND timestamp = ?", running, commit=True)
-        return list(found)
+        sql = "DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?"
+        self.sql(sql, [self.name, len(locks), locks], commit=True)
+
+        sql = "SELECT id, data, timestamp FROM schedule WHERE queue = ? AND timestamp IN (?, ?) ORDER BY id"
+        rows = self.sql(sql, [self.name, _DUE, _RUNNING], results=True)
+
+        sql = "UPDATE schedule SET timestamp = ? WHERE queue = ? AND timestamp = ?"
+        self.sql(sql, [_DUE, self.name, _RUNNING], commit=True)
+        return [_Interrupted(receipt, data, was_running=timestamp == _RUNNING) for receipt, data, timestamp in rows]
 
     def mark_running(self, receipt: int) -> None:
         self.sql("UPDATE schedule SET timestamp = ? WHERE id = ?", [_RUNNING, receipt], commit=True)
@@ -195,6 +209,7 @@ class DatabaseHuey(huey.Huey):
         if not self.immediate:  # otherwise, the consumer explains that it cannot run
             with transaction.atomic():
                 interrupted = self._repeat_interrupted()
+            # A crash counts for each task that was running. So a task's last chance is a run without any other.
             consumer.suspects = [task for task in interrupted if self._crashes.get(task.id, 0) >= MAX_CRASHES - 1]
             self.on_shutdown(__name__)(self.storage.write_postponed)  # --max-tasks replaces workers
         return consumer
@@ -203,6 +218,7 @@ class DatabaseHuey(huey.Huey):
         """Schedule the interrupted tasks, and return them. Count a crash for each if the last consumer has died."""
         stored = self._stored_crashes.result_items()
         run_id = current_run_id().encode()
+        # The run id changes if litefs_run has stopped the last consumer, or LiteFS has restarted.
         has_crashed = stored.pop(_RUN_ID, None) == run_id
         self._stored_crashes.put_data(_RUN_ID, run_id)
         self._crashes = {task_id: int(count) for task_id, count in stored.items()}

@@ -50,18 +50,18 @@ class unknown_commit(_Helper):  # noqa: N801
 
     def __init__(self, *, saved: bool) -> None:
         super().__init__()
-        self._saved = saved
+        self._outcome = simulation.UnknownCommit.SAVED if saved else simulation.UnknownCommit.LOST
 
     @contextmanager
     def create_context(self) -> Iterator[None]:
         with simulation.running() as current:
-            current.saves_unknown_commit = self._saved
+            current.unknown_commit = self._outcome
             try:
                 yield
-                if current.saves_unknown_commit is not None:
+                if current.unknown_commit is not None:
                     raise AssertionError("Nothing was committed inside unknown_commit().")
             finally:
-                current.saves_unknown_commit = None
+                current.unknown_commit = None
 
 
 def send_signal(signal: Signal, **arguments: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -29,6 +30,13 @@ DISCONNECTED = Rule.REPLICA_BEHIND.problem("replica is not connected to a primar
 _current: Simulation | None = None
 
 
+class UnknownCommit(Enum):
+    """The real outcome of a commit that raises CommitOutcomeUnknown."""
+
+    SAVED = auto()
+    LOST = auto()
+
+
 class Simulation:
     """Intercepts the statements and the atomic() blocks of all threads.
 
@@ -37,12 +45,14 @@ class Simulation:
     """
 
     def __init__(self) -> None:
-        # None unless the outcome of the next commit is unknown.
-        self.saves_unknown_commit: bool | None = None
+        # Set until the next commit that changes a row, which then raises CommitOutcomeUnknown.
+        self.unknown_commit: UnknownCommit | None = None
         self._is_replica = False
+        # The number of `on_primary` blocks that are open. Meanwhile, all threads are on the primary.
         self._forwarded_count = 0
-        # By connection: the number of hooks before its outermost block, and of changed rows before its first write.
+        # By connection, the number of its commit hooks before the site's outermost block.
         self._earlier_hooks: dict[Any, int] = {}
+        # By connection, its `total_changes` before the first write of the current transaction.
         self._earlier_changes: dict[Any, int] = {}
         # The connections on which this class has raised an error. Django then marks TestCase's transaction as broken.
         self._failed: set[Any] = set()
@@ -78,7 +88,7 @@ class Simulation:
             return raise_for_request(_as_not_primary_error(connection.alias), connection.alias, sql)
         if is_in_transaction(connection):
             self._earlier_changes.setdefault(connection, connection.connection.total_changes)
-        elif self.saves_unknown_commit is not None:
+        elif self.unknown_commit is not None:
             with transaction.atomic(connection.alias):  # `exit_block` raises the error
                 self._earlier_changes[connection] = connection.connection.total_changes
                 result = run()
@@ -87,24 +97,28 @@ class Simulation:
         return run()
 
     def enter_block(self, block: Any, enter: Callable[[Any], None]) -> None:
+        """Replace Atomic.__enter__(), which is `enter`."""
         connection: Any = transaction.get_connection(block.using)
         if not block._from_testcase and not is_in_transaction(connection):
             self.repair(connection)
             self._earlier_changes.pop(connection, None)
             self._earlier_hooks[connection] = len(connection.run_on_commit)
             # Inside TestCase's transaction, only a savepoint can be rolled back.
-            block = transaction.Atomic(block.using, True, block.durable)
+            block = transaction.Atomic(block.using, savepoint=True, durable=block.durable)
         enter(block)
 
     def exit_block(self, block: Any, leave: Callable[..., None], *exception: Any) -> None:
+        """Replace Atomic.__exit__(), which is `leave`. Raise CommitOutcomeUnknown if the test has asked for that."""
         connection: Any = transaction.get_connection(block.using)
-        commits = len(_site_blocks(connection)) == 1 and exception[0] is None and not connection.needs_rollback
-        if self.saves_unknown_commit is None or not commits or not self._has_changed_rows(connection):
+        exception_type = exception[0]
+        is_outermost = len(_site_blocks(connection)) == 1
+        commits = is_outermost and exception_type is None and not connection.needs_rollback
+        if self.unknown_commit is None or not commits or not self._has_changed_rows(connection):
             leave(block, *exception)
             return
         # A node runs no hook after an unknown outcome.
         del connection.run_on_commit[self._earlier_hooks.get(connection, 0) :]
-        connection.needs_rollback = not self.saves_unknown_commit
+        connection.needs_rollback = self.unknown_commit is UnknownCommit.LOST
         leave(block, *exception)
         self._raise_unknown(connection)
 
@@ -124,7 +138,7 @@ class Simulation:
             self.repair(connection)
 
     def _raise_unknown(self, connection: Any) -> NoReturn:
-        self.saves_unknown_commit = None
+        self.unknown_commit = None
         self._failed.add(connection)
         message = f"The commit to database {connection.alias!r} may or may not have been saved."
         raise CommitOutcomeUnknown(message, connection.alias)
