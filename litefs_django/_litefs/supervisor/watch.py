@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Generic, Self, TypeVar
 
 from litefs_django._litefs.health.deploy_commands import RESTART, with_command
@@ -17,7 +18,7 @@ T = TypeVar("T")
 
 _IDLE_INTERVAL = 60.0  # seconds
 
-_running: dict[Watch, Loop] = {}
+_running: dict[Watch, Loop] = {}  # the watches between `start` and `stop`
 
 
 class Watch(ABC):
@@ -28,6 +29,7 @@ class Watch(ABC):
 
     name: str
     interval = 1.0
+    _loop: Loop  # created by `start`, so `wake` and `stop` work only after that
 
     @abstractmethod
     def check(self) -> None:
@@ -49,6 +51,14 @@ class Watch(ABC):
         loop.join(timeout)
 
 
+@dataclass(slots=True)
+class _Question(Generic[T]):
+    """An occasion for a probe's calls, and the last result that a call for it has returned."""
+
+    occasion: object
+    result: T | None = None
+
+
 class Probe(Watch, Generic[T]):
     """Repeats a call that may block, while another thread needs its result. `on_result` is called when that changes."""
 
@@ -59,32 +69,40 @@ class Probe(Watch, Generic[T]):
         self.interval = interval
         self._ask = ask
         self._on_result = on_result
-        # The current occasion, and a list for its last result. Each new occasion gets a new list, so the late result
-        # of an earlier call is discarded.
-        self._current: tuple[object, list[T]] = (None, [])
+        self._question: _Question[T] = _Question(occasion=None)
 
     def set_occasion(self, occasion: object) -> None:
         """Set the reason for the calls. A new value discards the result, and a false one ends the calls."""
-        last_occasion, _ = self._current
-        if occasion != last_occasion:
-            self._current = (occasion, [])
+        if occasion != self._question.occasion:
+            self._question = _Question(occasion)
             self.wake()
 
     @property
     def result(self) -> T | None:
         """The last result for the current occasion, or None."""
-        _, results = self._current
-        return results[0] if results else None
+        return self._question.result
 
     def check(self) -> None:
-        occasion, results = self._current
-        self._loop.interval = self.interval if occasion else _IDLE_INTERVAL
-        if not occasion:
+        # The occasion may change during the call. The late result then goes to the old object, which nobody reads.
+        question = self._question
+        self._loop.interval = self.interval if question.occasion else _IDLE_INTERVAL
+        if not question.occasion:
             return
-        found = [self._ask()]
-        if found != results:
-            results[:] = found
+        result = self._ask()
+        if result != question.result:
+            question.result = result
             self._on_result()
+
+
+@dataclass(frozen=True, slots=True)
+class LiteFSFault:
+    """A watch's reason to restart LiteFS. It ends with the `generation` of the mount (node_file.py) that had it."""
+
+    reason: str = ""
+    generation: int = 0
+
+    def reason_in(self, generation: int) -> str:
+        return self.reason if generation == self.generation else ""
 
 
 def thread_problems() -> list[Problem]:

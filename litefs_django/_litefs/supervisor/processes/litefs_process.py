@@ -1,9 +1,16 @@
-"""The node's LiteFS process: starts and restarts it, and unmounts what it leaves behind. Never blocks."""
+"""The node's LiteFS process: starts and restarts it, and publishes the state of its mount. Never blocks.
+
+Each call of `ensure_running` continues this cycle:
+
+1. No process runs. The old lease is returned, the old mount removed, and `DatabaseRepair` prepares the databases.
+2. LiteFS runs, and a `MountWatch` observes it.
+3. The mount works, and is marked as up in the node file. The application may use it.
+4. LiteFS is killed or exits. The mount is marked as down, and step 1 follows.
+"""
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import re
 import signal
@@ -17,21 +24,23 @@ from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.mount_cleanup import MountCleanup
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.system import system_calls, unix_socket
-from litefs_django._litefs.system.mount_table import abort, is_mounted, unmount_command
+from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter, boottime_ns
-from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
 _GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
-_UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
-_ABORT_INTERVAL = 10.0  # seconds after an attempt that has failed
+_UNMOUNT_TIME = 1.0  # seconds for unmounting when the node stops
 _LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
 _READ_TIME = 0.1  # seconds for the last read of the mount; if LiteFS hangs, that read ends when it exits
-_FATAL = 99  # LiteFS's exit code if it fails in a transaction
+
+# LiteFS's exit codes.
+_CANNOT_UNMOUNT = 1  # after SIGTERM
+_FATAL = 99  # it has failed in a transaction
 
 # LiteFS logs these errors and continues (store.go, monitorLease).
 _NOT_RECOVERED = b"state change recovery error"
@@ -62,22 +71,28 @@ class LiteFSProcess:
         self._commit_locks = commit_locks
         self._wake = wake
         self.lease = lease
-        self._backoff = Backoff()
+        self._cleanup = MountCleanup(config, children)
+
+        # The current process. Only the main thread changes these, and `_handle_exit` resets them.
         self._litefs: ChildProcess | None = None
-        self._pidfd = -1  # unlike a pid, it is never reused by another process
-        self._was_killed = False
-        self._suspended_until = 0.0
-        self._next_abort = 0.0
-        self._unmounting: ChildProcess | None = None
-        self._next_unmount = 0.0
+        self._pidfd: int | None = None  # for `kill`; unlike a pid, it is never reused by another process
         self._mount_watch: MountWatch | None = None
-        self._is_up = False
-        self._was_ever_up = False
-        self._was_synced = False
+        self._is_up = False  # the application may use the mount
+
+        # The processes so far. Only the main thread changes these.
+        self._was_ever_up = False  # until then, a failed start ends litefs_run
+        self._was_synced = False  # the last process has joined its cluster
         self._failed_at: float | None = None  # when LiteFS exited without ever having been up
         self.restarts = 0
-        self.handoff_at = 0.0
-        self.repair = DatabaseRepair(config, self._observed, self._restart, wake)
+
+        # Other threads assign these, too.
+        self._was_killed = False  # since the last start
+        self._backoff = Backoff()
+        self._suspended_until = 0.0
+        self.handoff_at = 0.0  # when LiteFS last got the lease by a switchover
+
+        # It uses the callbacks only after its `start`.
+        self.repair = DatabaseRepair(config, self._raw_report, self._restart, wake)
 
     @property
     def mount_report(self) -> MountReport:
@@ -88,16 +103,16 @@ class LiteFSProcess:
         return self._node_file.generation
 
     @property
-    def pid(self) -> int:
-        """The process id, or 0. Thread-safe."""
+    def pid(self) -> int | None:
+        """The id of the current process. Thread-safe."""
         litefs = self._litefs
-        return litefs.pid if litefs else 0
+        return litefs.pid if litefs else None
 
     def lease_status(self) -> LeaseStatus | None:
         """Ask the lease process, which may block. Return None without Raft, or if it does not answer."""
         return self.lease.status() if self.lease else None
 
-    def _observed(self) -> MountReport:
+    def _raw_report(self) -> MountReport:
         """Return the state of the mount, also while it is not up for the application. Thread-safe."""
         watch = self._mount_watch
         return watch.report if watch else MountReport()
@@ -107,6 +122,7 @@ class LiteFSProcess:
         returncode = self._handle_exit()
         self._check_first_start(returncode)
         if self._failed_at is not None:
+            # The log has yet to show whether another start could help.
             return
         if self._litefs is None:
             self._start_when_prepared()
@@ -124,7 +140,7 @@ class LiteFSProcess:
         """Do the next preparation for a start, and start LiteFS after the last one. Each can take several calls."""
         if not self._may_start:
             return
-        is_unmounted = self._unmount()
+        is_unmounted = self._cleanup.unmount()
         if not is_unmounted:
             return
         are_databases_ready = self.repair.prepare_start()
@@ -181,10 +197,14 @@ class LiteFSProcess:
     def kill(self) -> None:
         """Send SIGKILL. Thread-safe."""
         self._was_killed = True
-        with suppress(OSError):  # already exited
-            system_calls.send_signal(self._pidfd, signal.SIGKILL)
+        pidfd = self._pidfd
+        # Without a descriptor, `_abort_if_stuck` sends the signal in the main thread.
+        if pidfd is not None:
+            with suppress(OSError):  # already exited
+                system_calls.send_signal(pidfd, signal.SIGKILL)
 
     def _restart(self) -> None:
+        """Send SIGKILL, and start LiteFS again without a delay. Thread-safe."""
         self._backoff = Backoff()
         self.kill()
 
@@ -211,11 +231,11 @@ class LiteFSProcess:
                 self._litefs.stop(_GRACE)
                 yield "stopping LiteFS"
                 returncode = self._handle_exit()
-                if returncode == 1:
+                if returncode == _CANNOT_UNMOUNT:
                     logger.warning("another process has open files on the mount, unmounting anyway")
-        deadline = time.monotonic() + _UNMOUNT_INTERVAL
+        deadline = time.monotonic() + _UNMOUNT_TIME
         while True:
-            is_unmounted = self._unmount()
+            is_unmounted = self._cleanup.unmount()
             if is_unmounted or time.monotonic() >= deadline:
                 return
             yield f"unmounting {self._config.mount_path}"
@@ -224,22 +244,12 @@ class LiteFSProcess:
         # `kill` may have been called without a process.
         self._was_killed = False
         self._node_file.set_role(is_primary=False)
-        environment = {"PATH": self._config.search_path}
         command = self.repair.take_command()
-        descriptors = []
         try:
             for file in self._config.data_path.glob("dbs/*/ltx/*.tmp"):
                 # LiteFS was killed while it wrote this transaction, and never deletes it.
                 file.unlink()
-            with ExitStack() as stack:
-                if self._config.lease is not None:
-                    address, directory = stack.enter_context(unix_socket.address_of(self._config.lease.path))
-                    # Consul's client would use HTTP_PROXY for the socket, too.
-                    environment |= {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
-                    descriptors.append(directory)
-                self._litefs = self._children.start(
-                    "litefs", command, environment=environment, descriptors=descriptors, on_line=self._check_line
-                )
+            self._litefs = self._spawn(command)
         except OSError as error:
             if not self._was_ever_up:
                 raise SupervisorError(f"Cannot start LiteFS: {error}.") from error
@@ -251,9 +261,23 @@ class LiteFSProcess:
         self._was_synced = False
         self._observe(self._litefs)
 
+    def _spawn(self, command: Command) -> ChildProcess:
+        """Start the process. With Raft, it finds the lease process where it expects Consul. Raise OSError."""
+        environment = {"PATH": self._config.search_path}
+        descriptors = []
+        with ExitStack() as stack:
+            if self._config.lease is not None:
+                address, directory = stack.enter_context(unix_socket.address_of(self._config.lease.path))
+                # Consul's client would use HTTP_PROXY for the socket, too.
+                environment |= {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
+                descriptors.append(directory)
+            return self._children.start(
+                "litefs", command, environment=environment, descriptors=descriptors, on_line=self._check_line
+            )
+
     def _observe(self, litefs: ChildProcess) -> None:
         """Open the descriptor for `kill`, and start to watch the mount. Can be repeated after an error."""
-        if self._pidfd < 0:
+        if self._pidfd is None:
             self._pidfd = system_calls.open_process(litefs.pid)
         config = self._config
         self._mount_watch = MountWatch(
@@ -304,10 +328,11 @@ class LiteFSProcess:
             self.lease.release_lease()
         litefs = self._litefs
         self._litefs = None
-        self._next_abort = 0.0
+        self._cleanup.record_exit()
+        # Hide the descriptor from `kill` before it is closed.
         pidfd = self._pidfd
-        self._pidfd = -1
-        if pidfd >= 0:
+        self._pidfd = None
+        if pidfd is not None:
             os.close(pidfd)
         self._is_up = False
         if self._mount_watch is not None:
@@ -321,32 +346,6 @@ class LiteFSProcess:
         """Abort the mount if SIGKILL does not end LiteFS: it can wait for a page that it has to write itself."""
         if self._was_killed:
             litefs.stop(0)
-        if litefs.is_gone and time.monotonic() >= self._next_abort:
-            logger.error("LiteFS does not exit after SIGKILL, aborting its mount on %s", self._config.mount_path)
-            try:
-                run_in_thread(lambda: abort(self._config.mount_path)).result(_GRACE)
-            except OSError as error:
-                logger.error("cannot abort the mount: %r. If LiteFS does not exit, restart the machine", error)
-                self._next_abort = time.monotonic() + _ABORT_INTERVAL
-            else:
-                self._next_abort = math.inf
-
-    def _unmount(self) -> bool:
-        """Start to unmount if necessary. Return True once nothing is mounted."""
-        if self._unmounting is not None:
-            if self._unmounting.is_running:
-                return False
-            if self._unmounting.returncode:
-                self._next_unmount = time.monotonic() + _UNMOUNT_INTERVAL
-            self._unmounting = None
-        if not is_mounted(self._config.mount_path):
-            return True
-        if time.monotonic() >= self._next_unmount:
-            command = unmount_command(self._config.mount_path)
-            environment = {"PATH": self._config.search_path}
-            try:
-                self._unmounting = self._children.start("fusermount3", command, environment=environment)
-            except OSError as error:
-                logger.error("cannot unmount %s: %s", self._config.mount_path, error)
-                self._next_unmount = time.monotonic() + _UNMOUNT_INTERVAL
-        return False
+        # For a process that still runs, `is_gone` means that SIGKILL had no effect.
+        if litefs.is_gone:
+            self._cleanup.abort_once()

@@ -23,12 +23,13 @@ class HangDetector:
         self._count_bytes = count_bytes
         self._stall_detector = StallDetector(timeout)
         self._work: object = None
-        self._bytes: int | None = None
-        self._steps = 0
+        self._bytes: int | None = None  # the count at the last progress; None until the same work was seen twice
+        self._steps = 0  # grows with each new work, and with each progress
 
     def detect_hang(self, work: object) -> bool:
         """Count the time since the last call, and return True if the work hangs. `work` identifies it, or is None."""
         if work is None or work != self._work:
+            # Most work ends before the next call, so do not read /proc yet.
             self._work = work
             self._bytes = None
             self._steps += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from dataclasses import dataclass
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -22,6 +23,14 @@ _RESTART_AFTER = 5.0  # the backend has canceled its own reads by then
 _MESSAGE = "this node can neither become the primary nor receive writes, because LiteFS waits for a read to end"
 
 
+@dataclass(frozen=True, slots=True)
+class _Blockage:
+    """The LiteFS of this `generation` has been waiting for a read `since` then."""
+
+    generation: int
+    since: float
+
+
 class BlockingReadsWatch(Watch):
     """Asks LiteFS if it waits for a read, but only while the cluster's writes wait for LiteFS."""
 
@@ -30,13 +39,16 @@ class BlockingReadsWatch(Watch):
     def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess) -> None:
         self._config = config
         self._litefs = litefs
-        self._blocked: tuple[int | None, float] = (None, 0.0)  # the generation of LiteFS, and since when
+        self._blockage: _Blockage | None = None
         self._is_reported = False
 
     @property
     def fault(self) -> str:
         """The reason to restart the running LiteFS; "" if there is none. The new mount has no readers."""
-        if self._config.max_replication_wait == math.inf or self._seconds_blocked() < _RESTART_AFTER:
+        blockage = self._current_blockage()
+        if blockage is None or self._config.max_replication_wait == math.inf:
+            return ""
+        if time.monotonic() - blockage.since < _RESTART_AFTER:
             return ""
         return "a read that cannot be canceled blocks all writes"
 
@@ -49,18 +61,19 @@ class BlockingReadsWatch(Watch):
         )
         return [Rule.NO_CANDIDATE.problem(f"{_MESSAGE}.", fix=fix)]
 
-    def _seconds_blocked(self) -> float:
-        generation, since = self._blocked
-        return time.monotonic() - since if generation == self._litefs.generation else 0.0
+    def _current_blockage(self) -> _Blockage | None:
+        """Return the blockage, unless LiteFS has restarted since."""
+        blockage = self._blockage
+        return blockage if blockage and blockage.generation == self._litefs.generation else None
 
     def check(self) -> None:
         generation = self._litefs.generation
         if not self._is_blocked():
-            self._blocked = (None, 0.0)
+            self._blockage = None
             self._is_reported = False
-        elif not self._seconds_blocked():
+        elif self._current_blockage() is None:
             # LiteFS takes its lock several times in a failover, so one look may only have found an ordinary read.
-            self._blocked = generation, time.monotonic()
+            self._blockage = _Blockage(generation, time.monotonic())
             self._is_reported = False
         elif not self._is_reported:
             logger.warning(_MESSAGE)

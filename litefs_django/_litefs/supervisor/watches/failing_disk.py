@@ -23,14 +23,17 @@ _HARMLESS = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOME
 
 
 class DiskProbe(Watch):
-    """Reads the free space of DATA_PATH, and at each second check writes a few bytes there."""
+    """Reads the free space of DATA_PATH, and at each second check writes a few bytes there.
+
+    Its thread hangs if the disk does. So it only records what it is doing, and FailingDiskWatch judges that.
+    """
 
     name = "disk-probe"
 
     def __init__(self, data_path: Path) -> None:
         self.is_waiting = False  # True from the beginning of a write until one has succeeded
-        self.writes = 0
-        self.error = ""
+        self.writes = 0  # those that have ended, so it also identifies the current one
+        self.error = ""  # of the last write, unless it is harmless
         self.free_space: int | None = None
         self._skips_next_write = False
         self._data_path = data_path
@@ -77,10 +80,15 @@ class FailingDiskWatch(Watch):
         self.probe = DiskProbe(data_path)
         self._data_path = data_path
         self._device = data_path.stat().st_dev
-        self._detector = activity.HangDetector(lambda: 0 if self.probe.error else self.bytes_written())
-        self._is_slow = False
-        self._slow = activity.HangDetector()
+        # Each detector times the probe's current write, by its own rule.
+        self._slow = activity.HangDetector()  # only for the status
+        self._without_progress = activity.HangDetector(self._count_progress)
         self._too_slow = activity.HangDetector(timeout=_MAX_WAIT)
+        self._is_slow = False
+
+    def _count_progress(self) -> int:
+        """Return `bytes_written`, or a constant after an error: other writes excuse only a probe that is slow."""
+        return 0 if self.probe.error else self.bytes_written()
 
     def bytes_written(self) -> int:
         """Return the bytes that the disk has finished writing, for all programs."""
@@ -99,7 +107,7 @@ class FailingDiskWatch(Watch):
         write = self.probe.writes if self.probe.is_waiting else None
         # Each detector counts the time between its calls, so all of them need each call.
         self._is_slow = self._slow.detect_hang(write)
-        makes_no_progress = self._detector.detect_hang(write)
+        makes_no_progress = self._without_progress.detect_hang(write)
         is_too_slow = self._too_slow.detect_hang(write)
         if makes_no_progress or is_too_slow:
             what = f"fails ({self.probe.error})" if self.probe.error else "hangs"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.supervisor.watch import LiteFSFault, Watch
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.supervisor.watches.activity import HangDetector
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
@@ -20,13 +21,39 @@ from litefs_django._litefs.system.write_counters import WriteCounts
 
 logger = logging.getLogger(__name__)
 
-_API_INTERVAL = 3.0  # seconds between two requests to LiteFS
+# Seconds.
 _API_TIMEOUT = 1.0
-_LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
+_IDLE_POLL_INTERVAL = 3.0  # until LiteFS is asked again, after it has reported no open transaction
+_OPEN_POLL_INTERVAL = 1.0  # the same after it has reported one
+
+# LiteFS also serves reads, so it has to move this many bytes for one that counts as the progress of a write.
+_LITEFS_BYTES_PER_PROGRESS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class _OpenTransaction:
+    """A write transaction that is open. It counts as the same one while its `txid` stays the same.
+
+    `txid` is None unless LiteFS has reported SQLite's write lock. `pid` is the holder of the writer lock. It is None if
+    that process is unknown, or if the transaction belongs to a program that takes no writer lock, such as dbshell.
+    """
+
+    txid: int | None
+    pid: int | None = field(compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """The facts of one check. `stopped_pid` is a process that was found stopped with the writer or the commit lock."""
+
+    is_primary: bool
+    writes: WriteCounts
+    transaction: _OpenTransaction | None = None
+    stopped_pid: int | None = None
 
 
 class FailingWritesWatch(Watch):
-    """Watches the writes to one database."""
+    """Watches the writes to one database. Only its thread changes it. Any thread may use `fault` and `problems`."""
 
     name = "write-watch"
     interval = activity.INTERVAL
@@ -35,102 +62,93 @@ class FailingWritesWatch(Watch):
         self._database = database
         self._litefs = litefs
         self._disk = disk
-        self._fault = 0, ""  # with the generation of LiteFS
         self._client = config.peers.client(config.name, _API_TIMEOUT)
-        self._path = write_counters.writes_path(config.run_path, database)
-        self._writer_lock = writer_lock_path(config.run_path, database)
-        self._commit_lock = commit_lock_path(config.run_path, database)
-        self._locks: dict[Path, FileLock] = {}
-        self._was_primary = False
-        self._writes = WriteCounts()
-        self._stopped_holder: int | None = None  # of either lock
-        self._holder: int | None = None  # of the writer lock, while it has one transaction open
-        self._foreign: int | None = None  # the TXID at which a program without that lock has a transaction open
-        self._next_request = 0.0
-        self._is_blocked = False
-        self._blocking = HangDetector()
-        self._stopped = HangDetector()
-        self._failing = HangDetector()
-        self._hanging = HangDetector(self._count_bytes)
+        self._counters_path = write_counters.writes_path(config.run_path, database)
+        self._writer_lock = _ObservedLock(writer_lock_path(config.run_path, database))
+        self._commit_lock = _ObservedLock(commit_lock_path(config.run_path, database))
+        self._next_poll = 0.0
+
+        # One detector for each condition. Each counts the time between its calls, so each check calls all of them.
+        self._long_transaction = HangDetector()
+        self._stopped_process = HangDetector()
+        self._failures = HangDetector()
+        self._sleeping_statement = HangDetector(self._count_bytes)
+
+        # The results of the last check.
+        self._snapshot = _Snapshot(is_primary=False, writes=WriteCounts())
+        self._blocker: _OpenTransaction | None = None  # a transaction that has been open for too long
+        self._fault = LiteFSFault()
 
     @property
     def fault(self) -> str:
         """The reason why the writes hang or fail with the running LiteFS; "" if they do not."""
-        generation, reason = self._fault
-        return reason if generation == self._litefs.generation else ""
+        return self._fault.reason_in(self._litefs.generation)
 
     def problems(self) -> list[Problem]:
         """Return why the database cannot be written, each with its fix, for the status."""
         found = []
-        writes = self._writes
+        writes = self._snapshot.writes
         # A single failure in an earlier generation is a commit during which LiteFS has ended.
         if writes.failures > 1 or self._has_failed(writes):
             last = "write" if writes.failures == 1 else f"{writes.failures} writes"
             message = f"The last {last} to {self._database} failed because of LiteFS or the disk."
             found.append(Rule.WRITES_FAIL.problem(message))
-        if self._is_blocked:
-            holder = self._holder
-            who = f"process {holder}" if holder else "a program such as dbshell"
+        if blocker := self._blocker:
+            who = "a program such as dbshell" if blocker.pid is None else f"process {blocker.pid}"
             cause = f"{who} has had a transaction open for more than {activity.TIMEOUT:g} s"
-            fix = "" if holder else f'{Rule.WRITES_WAIT.fix} "pgrep -a sqlite3" may find it.'
+            fix = f'{Rule.WRITES_WAIT.fix} "pgrep -a sqlite3" may find it.' if blocker.pid is None else ""
             found.append(Rule.WRITES_WAIT.problem(f"Writes to {self._database} have to wait: {cause}.", fix=fix))
         return found
 
     def check(self) -> None:
-        previous = self._writes
         report = self._litefs.mount_report
         generation = self._litefs.generation
-        writes = write_counters.read(self._path)
-        self._writes = writes
+        writes = write_counters.read(self._counters_path)
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
             # Another node writes now, so these failures no longer matter.
-            write_counters.reset(self._path)
-        if not report.is_primary and not self._was_primary:
-            # The first check as a replica has reset the rest.
-            return
-        if report.is_primary and writes.transactions == previous.transactions:
-            # No transaction has begun since the last check, so one may be stuck.
-            self._holder = self._find_holder(self._writer_lock)
-            self._stopped_holder = self._find_stopped_holder()
-            self._foreign = self._poll_foreign()
-        else:
-            self._holder = None
-            self._foreign = None
-            # A primary keeps this value: transactions still begin while a stopped process has the commit lock.
-            if not report.is_primary:
-                self._stopped_holder = None
-        self._is_blocked = self._blocking.detect_hang(self._open_transaction())
-        reason = self._detect_fault(writes, is_primary=report.is_primary)
-        self._fault = (generation, reason)
-        self._was_primary = report.is_primary
+            write_counters.reset(self._counters_path)
+        snapshot = self._take_snapshot(writes, self._snapshot, is_primary=report.is_primary)
+        self._snapshot = snapshot
+        is_blocked = self._long_transaction.detect_hang(snapshot.transaction)
+        self._blocker = snapshot.transaction if is_blocked else None
+        self._fault = LiteFSFault(self._detect_fault(snapshot), generation)
 
-    def _find_stopped_holder(self) -> int | None:
-        for pid in (self._holder, self._find_holder(self._commit_lock)):
-            if pid and activity.is_stopped(pid):
-                return pid
-        return None
+    def _take_snapshot(self, writes: WriteCounts, previous: _Snapshot, *, is_primary: bool) -> _Snapshot:
+        """Look at the locks only if a transaction may be stuck: on a primary where none has begun since `previous`."""
+        if not is_primary:
+            return _Snapshot(is_primary, writes)
+        if writes.transactions != previous.writes.transactions:
+            # Transactions still begin while a stopped process has the commit lock, so remember that process.
+            return _Snapshot(is_primary, writes, stopped_pid=previous.stopped_pid)
+        has_writer = self._writer_lock.is_held()
+        writer_pid = self._writer_lock.find_holder() if has_writer else None
+        committer_pid = self._commit_lock.find_holder() if self._commit_lock.is_held() else None
+        stopped_pid = next((pid for pid in (writer_pid, committer_pid) if _is_stopped(pid)), None)
+        txid = self._poll_open_txid(previous.transaction)
+        transaction = _OpenTransaction(txid, writer_pid) if has_writer or txid is not None else None
+        return _Snapshot(is_primary, writes, transaction, stopped_pid)
 
-    def _open_transaction(self) -> int | str | None:
-        """Return a value that stays the same while one transaction is open; None if there is none."""
-        if self._holder is None and self._foreign is None:
-            return None
-        return self._foreign or "own"
+    def _poll_open_txid(self, previous: _OpenTransaction | None) -> int | None:
+        """Return the next TXID while any process has SQLite's write lock. Between two polls, keep the previous one."""
+        if time.monotonic() < self._next_poll:
+            return previous.txid if previous else None
+        try:
+            txid = self._client.open_transactions().get(self._database)
+        except LiteFSApiError:
+            txid = None
+        self._next_poll = time.monotonic() + (_IDLE_POLL_INTERVAL if txid is None else _OPEN_POLL_INTERVAL)
+        return txid
 
-    def _is_still_stopped(self) -> bool:
-        return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
-
-    def _detect_fault(self, writes: WriteCounts, *, is_primary: bool) -> str:
+    def _detect_fault(self, snapshot: _Snapshot) -> str:
         """Update the detectors. Return why this node has to give up its role; "" if it need not."""
-        holder = self._holder
         name = self._database
-        sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
-        sleeping_statement = (writes.statements, sleep) if sleep else None
-        is_hanging = self._hanging.detect_hang(sleeping_statement)
-        is_stopped = self._stopped.detect_hang(self._stopped_holder if self._is_still_stopped() else None)
-        failing_generation = writes.generation if is_primary and self._has_failed(writes) else None
-        is_failing = self._failing.detect_hang(failing_generation)
+        is_hanging = self._sleeping_statement.detect_hang(_find_sleeping_statement(snapshot))
+        stopped_pid = snapshot.stopped_pid if _is_stopped(snapshot.stopped_pid) else None
+        is_stopped = self._stopped_process.detect_hang(stopped_pid)
+        has_failed = snapshot.is_primary and self._has_failed(snapshot.writes)
+        is_failing = self._failures.detect_hang(snapshot.writes.generation if has_failed else None)
         if is_stopped:
-            return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
+            return f"process {stopped_pid} is stopped in the middle of a write to {name}"
         # A restart does not help with a disk that hangs, so FailingDiskWatch decides. But a known fault continues:
         # a gap in it would start the check for damage anew.
         if self._disk.probe.is_waiting and not self.fault:
@@ -143,26 +161,41 @@ class FailingWritesWatch(Watch):
         return bool(writes.failures) and writes.generation == self._litefs.generation
 
     def _count_bytes(self) -> int:
-        return self._disk.bytes_written() + activity.bytes_transferred(self._litefs.pid) // _LITEFS_SHARE
+        """Return a number that grows while the disk or LiteFS works."""
+        pid = self._litefs.pid
+        by_litefs = 0 if pid is None else activity.bytes_transferred(pid)
+        return self._disk.bytes_written() + by_litefs // _LITEFS_BYTES_PER_PROGRESS
 
-    def _poll_foreign(self) -> int | None:
-        """Return the next TXID while any process has SQLite's write lock, otherwise None."""
-        if time.monotonic() < self._next_request:
-            return self._foreign
-        try:
-            found = self._client.open_transactions().get(self._database)
-        except LiteFSApiError:
-            found = None
-        self._next_request = time.monotonic() + (_API_TIMEOUT if found else _API_INTERVAL)
-        return found
 
-    def _find_holder(self, path: Path) -> int | None:
-        """Return the process that holds this lock; 0 if it is unknown, None if the lock is free."""
-        if path not in self._locks:
-            self._locks[path] = FileLock(path)
-        lock = self._locks[path]
-        # Trying the lock is much faster than looking for its holder.
-        if lock.acquire(0):
-            lock.release()
-            return None
-        return find_holder(path) or 0
+def _is_stopped(pid: int | None) -> bool:
+    return pid is not None and activity.is_stopped(pid)
+
+
+def _find_sleeping_statement(snapshot: _Snapshot) -> object | None:
+    """Return a value that stays the same while the thread of one statement sleeps; None if no such thread is known."""
+    transaction = snapshot.transaction
+    if transaction is None or transaction.pid is None or not snapshot.writes.thread:
+        return None
+    sleep = activity.find_sleep(transaction.pid, snapshot.writes.thread)
+    return None if sleep is None else (snapshot.writes.statements, sleep)
+
+
+class _ObservedLock:
+    """A lock of the application's processes. Its file is opened at the first look, so never on a replica."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock: FileLock | None = None
+
+    def is_held(self) -> bool:
+        """Try the lock, which is much faster than `find_holder`."""
+        if self._lock is None:
+            self._lock = FileLock(self._path)
+        if not self._lock.acquire(0):
+            return True
+        self._lock.release()
+        return False
+
+    def find_holder(self) -> int | None:
+        """Return the id of the process that holds the lock; None if that is unknown."""
+        return find_holder(self._path) or None  # 0 is no process id

@@ -29,11 +29,14 @@ logger = logging.getLogger(__name__)
 
 CONSUL_ERRORS = (OSError, HTTPException, ValueError, LookupError, TypeError)
 
+_NO_LEASE = 0  # as the deadline in the node file
+
 # Seconds.
 _HEARTBEAT_TIMEOUT = 0.5  # after which the lease process, which contains the relay, counts as hung
 _INTERVAL = 0.1  # between two checks
 _SHORT_INTERVAL = 0.01  # the same while commits are blocked
-_MOUNT_TIMEOUT = 0.1
+_LOCK_TIMEOUT = 0.01  # short, so that a commit that hangs cannot delay the kill
+_MOUNT_TIMEOUT = 0.1  # for LiteFS to show its role before it is killed
 _ROLE_DELAY = 1.0  # until a new role is known here: 0.2 s, more on a loaded machine
 
 
@@ -45,6 +48,9 @@ class Fence(Watch):
     hangs: nothing is replicated then. Without a lease process, `ConsulLease` writes the deadline.
 
     `ttl` is the lease's. `commit_locks` must not be shared.
+
+    Deadlines and heartbeats come from the node file, in nanoseconds of CLOCK_BOOTTIME. Only
+    `_primary_without_lease_since`, which is never compared with them, is in time.monotonic().
     """
 
     name = "fence"
@@ -57,9 +63,9 @@ class Fence(Watch):
         self._litefs = litefs
         self._has_lease_process = litefs.lease is not None
         self._primary_without_lease_since: float | None = None
-        self._enforced_deadline = 0
+        self._enforced_deadline: int | None = None  # the last one for which LiteFS has stepped down or was killed
         self._holds_commit_locks = False
-        self._lease_process_ended = 0  # CLOCK_BOOTTIME in ns
+        self._lease_process_ended = 0  # only a later heartbeat counts; the main thread sets this
 
     def record_lease_process_exit(self) -> None:
         """Block commits until the next lease process sends a heartbeat. Returns at once."""
@@ -76,9 +82,8 @@ class Fence(Watch):
         deadline = self._node_file.deadline
         left = deadline / 1e9 - boottime_ns() / 1e9
         problem = self._problem(left)
-        # There is nothing to guard without a lease, or once LiteFS has stepped down or was killed for this deadline.
-        has_lease = deadline not in (0, self._enforced_deadline)
-        if not has_lease or not problem:
+        needs_guard = deadline not in (_NO_LEASE, self._enforced_deadline)
+        if not needs_guard or not problem:
             if self._holds_commit_locks:
                 self._commit_locks.release()
                 self._holds_commit_locks = False
@@ -90,7 +95,7 @@ class Fence(Watch):
             if not self._holds_commit_locks:
                 logger.warning("%s, blocking commits", problem)
             self._holds_commit_locks = True
-            self._commit_locks.take(_SHORT_INTERVAL)
+            self._commit_locks.take(_LOCK_TIMEOUT)
         return _SHORT_INTERVAL
 
     def _problem(self, left: float) -> str:
@@ -181,14 +186,15 @@ class ConsulLease(Watch):
         self._node_file = node_file
         self._litefs = litefs
         self._config = config
-        self._logged = ""
+        self._logged = ""  # the current error, which is logged only once
 
     def check(self) -> None:
         report = self._litefs.mount_report
         if not report.is_primary:
             if report.is_up:
-                self._node_file.set_deadline(0)
+                self._node_file.set_deadline(_NO_LEASE)
             return
+        # The lease is only known to be valid at some moment after this one.
         asked = boottime_ns() / 1e9
         try:
             if read_holder(self._config) == self._node:

@@ -15,7 +15,7 @@ from litefs_django._litefs.supervisor.watches.blocking_reads import BlockingRead
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
-from litefs_django._litefs.supervisor.watches.servers import OwnServerProbe, ServerProbe
+from litefs_django._litefs.supervisor.watches.servers import OtherServerProbe, OwnServerProbe, ServerProbe
 from litefs_django._litefs.supervisor.watches.stalled_replica import StalledReplicaWatch
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 from litefs_django._litefs.system.node_file import NodeFileWriter
@@ -54,11 +54,14 @@ class NodeHealth:
         self._writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
         self.stall = StalledReplicaWatch(config, litefs, node_file.set_stalled)
         self.reads = BlockingReadsWatch(config, litefs)
-        self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
         self.server: OwnServerProbe | None = None
-        if config.name in config.applications:
-            self.server = OwnServerProbe(config, litefs, app, reports)
-            self.servers[config.name] = self.server
+        self.servers: dict[str, ServerProbe] = {}
+        for name in config.applications:
+            if name == config.name:
+                self.server = OwnServerProbe(config, litefs, app, reports)
+                self.servers[name] = self.server
+            else:
+                self.servers[name] = OtherServerProbe(config, name, litefs)
 
     def start(self) -> None:
         probes = self._damage, self._api, self.disk.probe, self.stall, self.reads
@@ -67,6 +70,7 @@ class NodeHealth:
 
     def update(self) -> None:
         """Judge the disk, the writes and LiteFS by what the threads have found. Call this regularly. Never blocks."""
+        # On a node with data, this watch has no thread of its own. Only its probe has.
         self.disk.check()
         faults = [watch.fault for watch in self._writes]
         self.write_fault = next(filter(None, faults), "")

@@ -9,7 +9,7 @@ from litefs_django._litefs.supervisor.processes.application import ApplicationPr
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
-from litefs_django._litefs.supervisor.watches.servers import ServerProbe
+from litefs_django._litefs.supervisor.watches.servers import ServerClient
 
 _ANSWER_TIMEOUT = 10.0  # seconds; the first request may load the project
 
@@ -57,4 +57,4 @@ class ReadinessWatch(Watch):
         if self._config.name not in self._config.applications:
             # The node has no URL, so there is no health check to ask.
             return True
-        return ServerProbe(self._config, self._config.name).is_ready(_ANSWER_TIMEOUT)
+        return ServerClient(self._config, self._config.name).ask("readiness", _ANSWER_TIMEOUT).is_ready

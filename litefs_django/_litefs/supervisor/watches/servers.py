@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
+import threading
 import time
+from abc import abstractmethod
 from contextlib import suppress
+from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 
@@ -27,87 +31,155 @@ TIMEOUT = 8.0  # without an answer, after which a server fails
 TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
 START_TIME = 30.0  # for a server to load the project
 RELOAD_TIME = 60.0
-_INTERVAL = 4.0
-_SHORT_INTERVAL = 1.0
-_PROMPT = 2.0  # only a faster response tells the time
-_COMPLAINT_TIME = TIMEOUT + 2 * _PROMPT  # until the next one, at most
+_INTERVAL = 4.0  # between two checks of a server that answers
+_PRIMARY_INTERVAL = 1.0  # the same for the primary's own server
+_RETRY_INTERVAL = 1.0  # from the start of a failed check to the next one
+_MAX_CLOCK_DELAY = 2.0  # the time in a slower response is too inexact
+_COMPLAINT_TIMEOUT = 2.0
+# A node complains after each failed check. Between two complaints lie at most one check and the delivery of both.
+_MAX_COMPLAINT_GAP = TIMEOUT + 2 * _COMPLAINT_TIMEOUT
 
 
-class ServerProbe(Watch):
-    """Asks one node's server. With `litefs`, it tells the primary's supervisor each time that this fails."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """The result of one health check: a `status`, or else an `error`."""
 
-    name = "server-probe"
+    status: int | None = None
+    clock: float | None = None  # the server's Unix time minus time.monotonic(), if the response shows it
+    error: str = ""
+    has_timed_out: bool = False
 
-    def __init__(self, config: SupervisorConfig, node: str, litefs: LiteFSProcess | None = None) -> None:
-        self.failing_since: float | None = None
-        self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
-        self.clock: float | None = None  # the server's Unix time minus time.monotonic()
-        self._config = config
-        self._node = node
+    @property
+    def is_ready(self) -> bool:
+        # Without LiteFSMiddleware, the status is 404 or 400.
+        return self.status is not None and self.status < 500
+
+
+class ServerClient:
+    """Requests the health checks of one node's server. Thread-safe."""
+
+    def __init__(self, config: SupervisorConfig, node: str) -> None:
         self._checks = RepeatedChecks(config.applications[node], config.https_identity, checks_port=True)
-        self._litefs = litefs
-        self._error: Exception | None = None
 
-    def ask(self, check: str, timeout: float) -> int | None:
-        """Return the status of a health check; None if the server does not answer. Thread-safe."""
+    def ask(self, check: str, timeout: float) -> Outcome:
         began = time.monotonic()
         try:
             status, headers, _ = self._checks.ask(check, timeout)
-            if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
-                # This comes from a proxy, or from a project that cannot be loaded.
-                raise HTTPException(f"status {status}")
         except (OSError, HTTPException) as error:
-            self._error = error
-            self.clock = None
-            return None
-        self.failing_since = None
-        self.fault = ""
-        self._error = None
-        if time.monotonic() < began + _PROMPT:
-            # uWSGI sends no Date, but Django sets Expires to the current time.
-            self._read_clock(headers["Date"] or headers["Expires"] or "")
-        return status
+            reason = getattr(error, "strerror", "") or str(error)
+            return Outcome(error=reason, has_timed_out=isinstance(error, TimeoutError))
+        if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
+            # This comes from a proxy, or from a project that cannot be loaded.
+            return Outcome(error=f"status {status}")
+        if time.monotonic() >= began + _MAX_CLOCK_DELAY:
+            return Outcome(status=status)
+        # uWSGI sends no Date, but Django sets Expires to the current time.
+        return Outcome(status=status, clock=_read_clock(headers["Date"] or headers["Expires"] or ""))
 
-    def _read_clock(self, header: str) -> None:
-        try:
-            timestamp = parsedate_to_datetime(header).timestamp()
-        except ValueError:
-            return
-        # The header has only whole seconds, so take the middle of that second.
-        self.clock = timestamp + 0.5 - time.monotonic()
+
+def _read_clock(header: str) -> float | None:
+    try:
+        timestamp = parsedate_to_datetime(header).timestamp()
+    except ValueError:
+        return None
+    # The header has only whole seconds, so take the middle of that second.
+    return timestamp + 0.5 - time.monotonic()
+
+
+class ServerProbe(Watch):
+    """Asks one node's server regularly. Only these checks begin a failure, but an answer to any thread ends it."""
+
+    name = "server-probe"
+
+    def __init__(self, config: SupervisorConfig, node: str) -> None:
+        self._config = config
+        self._node = node
+        self._client = ServerClient(config, node)
+        self._lock = threading.RLock()  # for changes of the following attributes; each can be read without it
+        self.failing_since: float | None = None
+        self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
+        self.clock: float | None = None  # the last `Outcome.clock` since the last error
+        self._has_timed_out = False  # in the last request
 
     def is_ready(self, timeout: float) -> bool:
-        status = self.ask("readiness", timeout)
-        # Without LiteFSMiddleware, the status is 404 or 400.
-        return status is not None and status < 500
+        return self._ask("readiness", timeout).is_ready
 
     def confirm_fault(self, timeout: float) -> None:
         """Ask a failing server again: it may just have started. One that hangs has a request already."""
-        if not isinstance(self._error, TimeoutError):
-            self.ask("liveness", timeout)
+        if not self._has_timed_out:
+            self._ask("liveness", timeout)
 
     def check(self) -> None:
         began = time.monotonic()
-        status = self.ask("liveness", TIMEOUT)
-        if status:
-            self._on_answer(status)
-        else:
-            since = self.failing_since or began
-            self.failing_since = since
-            self._loop.interval = max(0.0, began + _SHORT_INTERVAL - time.monotonic())
-            self._on_silence(time.monotonic() - since)
+        outcome = self._ask("liveness", TIMEOUT)
+        if outcome.status is not None:
+            self._on_answer(outcome.status)
+            return
+        with self._lock:
+            if self.failing_since is None:
+                self.failing_since = began
+            silent_for = time.monotonic() - self.failing_since
+        self._loop.interval = max(0.0, began + _RETRY_INTERVAL - time.monotonic())
+        self._on_silence(outcome, silent_for)
+
+    @abstractmethod
+    def _on_answer(self, status: int) -> None:
+        """Set the pause until the next check."""
+
+    @abstractmethod
+    def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
+        """Decide whether the failed check counts, with `_update_fault` or `_end_failure`."""
+
+    def _ask(self, check: str, timeout: float) -> Outcome:
+        outcome = self._client.ask(check, timeout)
+        with self._lock:
+            self._has_timed_out = outcome.has_timed_out
+            if outcome.status is None:
+                self.clock = None
+            else:
+                self._end_failure()
+            if outcome.clock is not None:
+                self.clock = outcome.clock
+        return outcome
+
+    def _update_fault(self, outcome: Outcome, silent_for: float) -> None:
+        if silent_for >= TIMEOUT:
+            with self._lock:
+                self.fault = f"has not answered for {silent_for:.0f} s ({outcome.error})"
+
+    def _end_failure(self) -> None:
+        with self._lock:
+            self.failing_since = None
+            self.fault = ""
+
+
+class OtherServerProbe(ServerProbe):
+    """Asks another node's server. If that node is the primary, complains to its supervisor about each failed check."""
+
+    def __init__(self, config: SupervisorConfig, node: str, litefs: LiteFSProcess) -> None:
+        super().__init__(config, node)
+        self._litefs = litefs
 
     def _on_answer(self, status: int) -> None:
         self._loop.interval = _INTERVAL
 
-    def _on_silence(self, seconds: float) -> None:
-        if seconds >= TIMEOUT:
-            reason = getattr(self._error, "strerror", "") or self._error
-            self.fault = f"has not answered for {seconds:.0f} s ({reason})"
-        if self._litefs and self._config.has_relay and self._litefs.mount_report.primary == self._node:
+    def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
+        self._update_fault(outcome, silent_for)
+        if self._config.has_relay and self._litefs.mount_report.primary == self._node:
             # The node may be down.
             with suppress(SupervisorError):
-                ask_node(self._config.peers, self._node, "unreachable", timeout=_PROMPT)
+                ask_node(self._config.peers, self._node, "unreachable", timeout=_COMPLAINT_TIMEOUT)
+
+
+@dataclass(frozen=True, slots=True)
+class _Complaints:
+    """The times of the first and the last complaint of a series."""
+
+    first: float
+    last: float
+
+    def has_ended(self, now: float) -> bool:
+        return now >= self.last + _MAX_COMPLAINT_GAP
 
 
 class OwnServerProbe(ServerProbe):
@@ -117,57 +189,62 @@ class OwnServerProbe(ServerProbe):
         self, config: SupervisorConfig, litefs: LiteFSProcess, app: ApplicationProcess, reports: Reports
     ) -> None:
         super().__init__(config, config.name)
-        self.is_excused = True
-        self._own_litefs = litefs
+        self._litefs = litefs
         self._app = app
         self._reports = reports
-        self._answered_at = 0.0
-        self._held_at = 0.0
-        self._complaints = 0.0, 0.0  # the times of the first and the last one of a series
+        self._complaints: _Complaints | None = None  # changed under the lock
+        # Only the probe's thread changes the rest.
+        self.is_excused = True
+        self._answered_at = -math.inf
+        self._held_at = -math.inf  # the last failed check during a deploy or a migration
 
     def add_complaint(self) -> None:
         """Note that another node has reached this supervisor, but not the server."""
-        first, last = self._complaints
-        now = time.monotonic()
-        if now >= last + _COMPLAINT_TIME:
-            first = now
-        self._complaints = (first, now)
+        with self._lock:
+            now = time.monotonic()
+            series = self._complaints
+            first = now if series is None or series.has_ended(now) else series.first
+            self._complaints = _Complaints(first, last=now)
 
     @property
     def may_be_unreachable(self) -> bool:
         """True after TIMEOUT of complaints about a server that answers here. A few follow each network failure."""
-        first, last = self._complaints
-        return last >= first + TIMEOUT and time.monotonic() < last + _COMPLAINT_TIME
+        series = self._complaints
+        if series is None or series.has_ended(time.monotonic()):
+            return False
+        return series.last >= series.first + TIMEOUT
 
     def check(self) -> None:
-        # Wake up often on a replica, too: it may have become the primary.
-        if self._own_litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
+        # A replica wakes up as often as a primary, because it may have become one. But it asks less often.
+        if self._litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
             super().check()
 
     def _on_answer(self, status: int) -> None:
-        if status == 404 and not self._answered_at:
+        is_first_answer = self._answered_at == -math.inf
+        if status == 404 and is_first_answer:
             logger.warning(
                 "The server does not use LiteFSMiddleware. If MIDDLEWARE contains it, the server has other "
                 "settings than litefs_run, and maybe another database. Look for DJANGO_SETTINGS_MODULE in the "
                 "server's configuration."
             )
         self._answered_at = time.monotonic()
-        self._loop.interval = _SHORT_INTERVAL
+        self._loop.interval = _PRIMARY_INTERVAL
 
-    def _on_silence(self, seconds: float) -> None:
+    def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
         config = self._config
         now = time.monotonic()
-        # Complaints count only for a server that answers here.
-        self._complaints = (0.0, 0.0)
-        if isinstance(self._error, TimeoutError) and overload.has_made_progress(config.run_path, TIMEOUT):
+        with self._lock:
+            # Complaints count only for a server that answers here.
+            self._complaints = None
+        if outcome.has_timed_out and overload.has_made_progress(config.run_path, TIMEOUT):
             # The server is only busy. Another primary would get the same load.
-            self.failing_since = None
-            self.fault = ""
+            self._end_failure()
             return
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
-        self.is_excused = self._has_harmless_cause(seconds, now)
-        super()._on_silence(seconds)
+        # Set the excuse first: a fault without one starts a handover.
+        self.is_excused = self._has_harmless_cause(silent_for, now)
+        self._update_fault(outcome, silent_for)
 
     def _has_harmless_cause(self, silent_for: float, now: float) -> bool:
         """Return True if the server is silent for a reason for which the node should keep the role."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from litefs_django._litefs.databases.positions import Positions
 from litefs_django._litefs.replication import unreplicated
@@ -12,7 +13,7 @@ from litefs_django._litefs.supervisor.other_primary import has_better_server
 from litefs_django._litefs.supervisor.processes.first_sync import stat_files
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.supervisor.watch import LiteFSFault, Watch
 from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -29,6 +30,14 @@ _MAX_FACTOR = 16  # limits how much the wait grows if restarts do not help
 _WORK_FILES = ("dbs/*/ltx/*.tmp", "dbs/*/database", f"{unreplicated.DIRECTORY}/**/*")
 
 
+@dataclass(frozen=True, slots=True)
+class _Standstill:
+    """This node has had these positions `since` then, while the primary had others."""
+
+    positions: Positions
+    since: float
+
+
 class StalledReplicaWatch(Watch):
     """Compares a silent replica with the primary. Calls `publish` with True while visitors should use other nodes."""
 
@@ -38,23 +47,22 @@ class StalledReplicaWatch(Watch):
         self._config = config
         self._litefs = litefs
         self._publish = publish
-        self._is_stalled = False
-        self._positions: Positions | None = None  # at which this node is behind
-        self._behind_since = 0.0
+        self._is_stalled = False  # the last value for `publish`
+        self._standstill: _Standstill | None = None
         self._primary_seen_at = 0.0
-        self._work: object = None
-        self._worked_at = 0.0
-        self._factor = 1
-        self._fault = (0, "")  # with the generation of LiteFS
+        self._work: object = None  # the last result of `_read_work`
+        self._worked_at = 0.0  # when that or the positions last changed
+        self._wait_factor = 1  # doubles with each restart during one stall
+        self._fault = LiteFSFault()
 
     @property
     def fault(self) -> str:
         """The reason to restart the running LiteFS; "" if there is none."""
-        generation, reason = self._fault
-        return reason if generation == self._litefs.generation else ""
+        return self._fault.reason_in(self._litefs.generation)
 
     def check(self) -> None:
-        self._fault = (0, "")
+        # A request for a restart holds for one check. The next one has to find the stall again.
+        self._fault = LiteFSFault()
         generation = self._litefs.generation
         report = self._litefs.mount_report
         if not report.is_up:
@@ -62,6 +70,7 @@ class StalledReplicaWatch(Watch):
         if report.is_primary or time.monotonic() < report.heard_at + _SILENCE:
             self._end_stall()
             return
+        # Ask the primary first. Otherwise, a write between the two requests would make this node seem behind.
         wanted = self._ask_primary()
         positions = self._config.find_positions(self._config.name, _ANSWER_TIMEOUT)
         if positions is None:
@@ -74,12 +83,11 @@ class StalledReplicaWatch(Watch):
         self._primary_seen_at = now
         if wanted.items() <= positions.items():
             self._end_stall()
-        elif positions != self._positions:
-            self._positions = positions
-            self._behind_since = now
+        elif self._standstill is None or positions != self._standstill.positions:
+            self._standstill = _Standstill(positions, since=now)
             self._worked_at = now
         else:
-            self._handle_stall(generation, now)
+            self._handle_standstill(self._standstill, generation, now)
 
     def _handle_no_primary(self, silent_for: float) -> None:
         """Fail the health checks if another node serves current data."""
@@ -94,22 +102,23 @@ class StalledReplicaWatch(Watch):
             self._is_stalled = True
             self._publish(True)
 
-    def _handle_stall(self, generation: int, now: float) -> None:
+    def _handle_standstill(self, standstill: _Standstill, generation: int, now: float) -> None:
         """Fail the health checks after MAX_LAG. Request a restart if no file changes for much longer."""
-        reason = f"this replica has applied no transaction for {now - self._behind_since:.0f} s"
-        if now > self._behind_since + self._config.max_lag:
+        reason = f"this replica has applied no transaction for {now - standstill.since:.0f} s"
+        if now > standstill.since + self._config.max_lag:
             self._begin_stall(reason)
-        work = (generation, self._read_work_files())
+        work = self._read_work(generation)
+        wait = (self._config.max_replication_wait + _CANCELLATION) * self._wait_factor
         if work != self._work:
             self._work = work
             self._worked_at = now
-        elif now > self._worked_at + (self._config.max_replication_wait + _CANCELLATION) * self._factor:
-            self._fault = (generation, reason)
-            self._factor = min(2 * self._factor, _MAX_FACTOR)
+        elif now > self._worked_at + wait:
+            self._fault = LiteFSFault(reason, generation)
+            self._wait_factor = min(2 * self._wait_factor, _MAX_FACTOR)
 
     def _end_stall(self) -> None:
-        self._positions = None
-        self._factor = 1
+        self._standstill = None
+        self._wait_factor = 1
         if self._is_stalled:
             logger.info("this replica no longer counts as stalled, passing the readiness check", extra=AS_EVENT)
             self._is_stalled = False
@@ -126,7 +135,7 @@ class StalledReplicaWatch(Watch):
         answers = call_for_each(config.others, ask, _ANSWER_TIMEOUT)
         return next((positions for positions in answers.values() if positions is not None), None)
 
-    def _read_work_files(self) -> set[tuple[int, int]]:
-        """Return a value that changes while LiteFS works on a large transaction."""
+    def _read_work(self, generation: int) -> object:
+        """Return a value that changes when LiteFS restarts, and while it works on a large transaction."""
         files = stat_files(self._config.data_path, *_WORK_FILES)
-        return {(file.st_size, file.st_mtime_ns) for file in files}
+        return generation, {(file.st_size, file.st_mtime_ns) for file in files}

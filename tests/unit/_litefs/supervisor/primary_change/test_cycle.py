@@ -31,7 +31,7 @@ class Primary:
         monkeypatch.setattr(cycle, "run_in_thread", lambda work: work())
         monkeypatch.setattr(Probe, "start", lambda probe: probe)
         monkeypatch.setattr(Probe, "wake", lambda probe: None)
-        monkeypatch.setattr(Probe, "result", property(lambda probe: probe._ask() if probe._current[0] else None))
+        monkeypatch.setattr(Probe, "result", property(lambda probe: probe._ask() if probe._question.occasion else None))
         self.cycle = cycle.Cycle(self.survey, self.switchovers)
 
     def count_handovers(self, seconds: int, step: int = 10) -> int:

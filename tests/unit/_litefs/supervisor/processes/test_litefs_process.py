@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.supervisor.processes import litefs_process
+from litefs_django._litefs.supervisor.processes import mount_cleanup
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 
@@ -25,7 +25,7 @@ class StuckProcess:
 
 def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) -> None:
     aborted: list[Path] = []
-    monkeypatch.setattr(litefs_process, "abort", aborted.append)
+    monkeypatch.setattr(mount_cleanup, "abort", aborted.append)
     config: Any = SimpleNamespace(mount_path=Path("/litefs"), data_path=Path("/data"))
     unused: Any = None
     litefs = LiteFSProcess(config, unused, unused, unused, unused, unused)

@@ -141,7 +141,7 @@ def test_a_server_that_completes_requests_is_only_busy(
 ) -> None:
     (tmp_path / overload.DIRECTORY).mkdir()
     overload.record_progress(tmp_path)
-    monkeypatch.setattr(server.probe._checks, "ask", Mock(side_effect=error))
+    monkeypatch.setattr(server.probe._client._checks, "ask", Mock(side_effect=error))
     server.app.application.start_time = server.now
     assert server.seconds_until_handover() == seconds
     os.utime(tmp_path / overload.DIRECTORY / "progress", (0, 0))
