@@ -8,6 +8,7 @@ import stat
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from litefs_django._litefs.backup import status_file
@@ -22,6 +23,22 @@ _MAX_SIZE = 1 << 20  # bytes; the node's own files are smaller
 _SEARCH_TIME = 2.0  # seconds
 
 
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    """A file or a directory, as it was at the start."""
+
+    status: os.stat_result
+    content: bytes = b""
+
+
+@dataclass(slots=True)
+class _InUse:
+    """A socket or shared memory. Processes keep using the old `inode`, so a replaced file counts as removed."""
+
+    create: Callable[[], None]
+    inode: int | None
+
+
 class RunFiles:
     """Keeps a copy of the files that RUN_PATH contains when this object is created.
 
@@ -31,10 +48,9 @@ class RunFiles:
 
     def __init__(self, run_path: Path, in_use: Mapping[str, Callable[[], None]]) -> None:
         self._run_path = run_path
-        self._error = ""
-        self._in_use = {run_path / name: create for name, create in in_use.items()}
-        self._inodes = {path: _inode(path) for path in self._in_use}
-        self._copies: dict[Path, tuple[os.stat_result, bytes | None]] = {}
+        self._error = ""  # of the last `restore`
+        self._in_use = {run_path / name: _InUse(create, _inode(run_path / name)) for name, create in in_use.items()}
+        self._copies: dict[Path, _Copy] = {}  # each directory before its files
         for path in (run_path, *run_path.glob("[!.]*"), *run_path.glob("bin/*")):
             # A file that vanishes or cannot be read is not the node's own.
             with suppress(FileNotFoundError, PermissionError):
@@ -42,20 +58,19 @@ class RunFiles:
         # The backup process writes this file again.
         self._copies.pop(run_path / status_file.NAME, None)
         self._directories = {str(path.parent) for path in self._copies if path != run_path} | {str(run_path)}
-        self._versions: list[tuple[int, int] | None] = []
-        self._changed_at = 0.0
-        self._is_settled = False
+        self._versions: list[tuple[int, int] | None] = []  # of these directories, at the last call
+        self._changed_at = 0.0  # when they last differed
+        self._is_settled = False  # a search has succeeded at least _SEARCH_TIME after that
 
     def _keep_copy(self, path: Path) -> None:
         found = path.stat()
         if stat.S_ISDIR(found.st_mode):
-            self._copies[path] = (found, None)
+            self._copies[path] = _Copy(found)
         elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
-            self._copies[path] = (found, path.read_bytes())
+            self._copies[path] = _Copy(found, path.read_bytes())
 
     def add_in_use(self, path: Path, create: Callable[[], None]) -> None:
-        self._in_use[path] = create
-        self._inodes[path] = _inode(path)
+        self._in_use[path] = _InUse(create, _inode(path))
 
     def restore(self) -> None:
         """Create what is missing; the next call retries after an error. Raise SupervisorError if RUN_PATH is unsafe."""
@@ -88,18 +103,18 @@ class RunFiles:
             self._is_settled = now > self._changed_at + _SEARCH_TIME
 
     def _create_missing(self) -> None:
-        for path, (found, content) in self._copies.items():
+        for path, copy in self._copies.items():
             if not os.path.lexists(path):
                 self._check_owner()
                 with suppress(FileExistsError):  # a writer has created its lock again
-                    _create(path, found, content)
+                    _create(path, copy)
                 _log(path)
-        for path, create in self._in_use.items():
-            if _inode(path) != self._inodes[path]:
+        for path, file in self._in_use.items():
+            if _inode(path) != file.inode:
                 self._check_owner()
-                create()
+                file.create()
                 _log(path)
-                self._inodes[path] = _inode(path)
+                file.inode = _inode(path)
 
     def _check_owner(self) -> None:
         """Refuse a directory that another user has created in place of the removed one: LiteFS would run its files."""
@@ -123,20 +138,20 @@ def _inode(path: Path) -> int | None:
         return None
 
 
-def _create(path: Path, like: os.stat_result, content: bytes | None) -> None:
-    """Create a file with the mode of `like`, or a directory if `content` is None."""
-    if content is None:
+def _create(path: Path, copy: _Copy) -> None:
+    """Create the file or the directory. It stays private until it is complete."""
+    if stat.S_ISDIR(copy.status.st_mode):
         path.mkdir(0o700, parents=True)
         with suppress(PermissionError):
-            os.chown(path, -1, like.st_gid)
+            os.chown(path, -1, copy.status.st_gid)
     else:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb", buffering=0) as file:
             try:
-                file.write(content)
+                file.write(copy.content)
             except OSError:
                 path.unlink()
                 raise
-    path.chmod(stat.S_IMODE(like.st_mode))
+    path.chmod(stat.S_IMODE(copy.status.st_mode))
 
 
 def _log(path: Path) -> None:

@@ -10,11 +10,12 @@ import logging
 import signal
 import time
 from collections.abc import Callable, Generator
+from enum import IntEnum, auto
 from functools import partial
 
 from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
-from litefs_django._litefs.peers.control import ControlServer
+from litefs_django._litefs.peers.control import ControlServer, Handler
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.control_requests import ControlRequests
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
@@ -57,17 +58,32 @@ class _StopRequested(Exception):
     """SIGTERM or SIGINT was received."""
 
 
+class _Stage(IntEnum):
+    """The progress of `_run_node`, which only moves forward. It tells `_tick` which processes to keep running."""
+
+    STARTING = auto()
+    SERVING = auto()  # the `--on-primary` commands run only in this stage
+    DRAINING = auto()  # and until the application has stopped
+    STOPPING_LITEFS = auto()
+    STOPPING_LEASE = auto()
+
+
 class Supervisor:
-    """Runs a node with data. Use it in the main thread only."""
+    """Runs a node with data. Use it in the main thread only.
+
+    The constructor creates the shared files and starts the threads. `run` starts the processes.
+    """
 
     def __init__(self, config: SupervisorConfig, output: Output) -> None:
         config.set_inheritable(False)
         self._config = config
         self._signals = SignalQueue()
         self._output = output
+        self._stage = _Stage.STARTING
+        self._shortage = ""  # the error that `_tick` has logged last
         wake = self._signals.wake
 
-        # The processes. The main loop starts them.
+        # The processes, and the files that they share. Each part gets only parts that stand above it.
         children = ProcessManager(output)
         self._children = children
         self._node_file = NodeFileWriter(config.run_path, config.litefs_address)
@@ -95,12 +111,26 @@ class Supervisor:
         survey = Survey(config, self._litefs, health)
         self._switchovers = SwitchoverCoordinator(survey, commit_locks, self._primary_commands)
         self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
+        # RunFiles remembers the files that exist now, so all parts that create one come before it.
         self._run_files = self._make_run_files()
         cycle = Cycle(survey, self._switchovers)
 
-        # The control socket.
+        # The control socket comes last, because other threads call the handlers as soon as it exists.
+        handlers = self._make_handlers(health, cycle, reports)
+        self._alerts = start_alerts(config, children)
+        if self._alerts is not None:
+            handlers = self._alerts.extend_handlers(handlers)
+        self._control = ControlServer(config.run_path, handlers)
+        self._run_files.add_in_use(self._control.path, self._control.listen_again)
+
+        self._litefs.repair.start()
+        health.start()
+        # After `health`, because the cycle wakes its probes.
+        cycle.start()
+
+    def _make_handlers(self, health: NodeHealth, cycle: Cycle, reports: Reports) -> dict[str, Handler]:
         requests = ControlRequests(
-            config=config,
+            config=self._config,
             litefs=self._litefs,
             app=self._app,
             switchovers=self._switchovers,
@@ -112,18 +142,9 @@ class Supervisor:
             reports=reports,
             run_files=self._run_files,
             directories=self._directories,
-            backup=watch_backup_delays(config, self._litefs),
+            backup=watch_backup_delays(self._config, self._litefs),
         )
-        handlers = requests.handlers()
-        self._alerts = start_alerts(config, children, handlers)
-        self._control = ControlServer(config.run_path, handlers)
-        self._run_files.add_in_use(self._control.path, self._control.listen_again)
-        for part in (self._litefs.repair, health, cycle):
-            part.start()
-        self._run_primary_commands = False
-        self._shortage = ""  # the error that `_tick` has logged last
-        self._keep_litefs_running = True
-        self._keep_lease_running = True
+        return requests.handlers()
 
     def _start_fence(self) -> Fence | None:
         """Start to watch the lease. Return None with a fixed primary, which has none."""
@@ -181,6 +202,7 @@ class Supervisor:
                     if self._switchovers.is_stopping:
                         raise
                     interruption = error
+                # An interruption is raised inside `_run_node`, which then goes on with the steps of a stop.
                 status = statuses.throw(interruption) if interruption else next(statuses)
         except StopIteration as end:
             self._control.close()
@@ -202,7 +224,7 @@ class Supervisor:
                 yield from self._app.migrate()
             if not is_synced and not self._litefs.mount_report.is_synced:
                 logger.warning("there is no primary, serving reads from this node's copy")
-            self._run_primary_commands = True
+            self._stage = _Stage.SERVING
             code = yield from self._app.run_application()
         except _StopRequested:
             pass
@@ -224,12 +246,12 @@ class Supervisor:
         if self._app.child is not None:
             yield from self._stop_processes(self._app.child, deadline=deadline - LITEFS_TIME)
         yield from self._directories.stop()
-        self._keep_litefs_running = False
+        self._stage = _Stage.STOPPING_LITEFS
         yield from self._clean_stop.stop_litefs(deadline)
         if self._fence is not None:
             self._fence.stop(timeout=None)
         if self._lease is not None:
-            self._keep_lease_running = False
+            self._stage = _Stage.STOPPING_LEASE
             yield from self._lease.stop()
         if self._backup is not None:
             yield from self._backup.stop_within(_LAST_UPLOAD, "storing the last transactions in the backup")
@@ -239,7 +261,7 @@ class Supervisor:
         start = time.monotonic()
         self._switchovers.is_stopping = True
         self._node_file.mark_stopping()
-        self._run_primary_commands = False
+        self._stage = _Stage.DRAINING
         commands = self._primary_commands.children
         yield from self._stop_processes(*commands, deadline=start + self._config.command_timeout)
         while self._app.is_serving and time.monotonic() < start + self._config.drain_time:
@@ -296,17 +318,17 @@ class Supervisor:
             self._shortage = ""
         restart_dead_watches()
         self._primary_history.update(self._litefs.mount_report, self._litefs.handoff_at)
-        self._primary_commands.update(may_run=self._run_primary_commands)
+        self._primary_commands.update(may_run=self._stage is _Stage.SERVING)
         return interruption
 
     def _ensure_running(self) -> None:
         if self._alerts is not None:
             self._alerts.run_senders()
-        if self._keep_litefs_running:
+        if self._stage < _Stage.STOPPING_LITEFS:
             self._run_files.restore()
-        if self._lease is not None and self._keep_lease_running:
+        if self._lease is not None and self._stage < _Stage.STOPPING_LEASE:
             self._lease.ensure_running()
-        if self._keep_litefs_running:
+        if self._stage < _Stage.STOPPING_LITEFS:
             self._litefs.ensure_running()
             self._directories.ensure_running()
             if self._backup is not None:

@@ -48,6 +48,7 @@ class WitnessSupervisor:
         self._disk = FailingDiskWatch(config.data_path)
         self._disk.probe.start()
         self._disk.start()
+        # After the node file, because RunFiles remembers the files that exist now.
         in_use = {self._node_file.path.name: self._create_node_file, config.lease.path.name: self._lease.listen_again}
         self._run_files = RunFiles(config.run_path, in_use)
         handlers: dict[str, Handler] = {
@@ -57,7 +58,10 @@ class WitnessSupervisor:
             "accept_data_loss": self._lease.accept_data_loss,
             "stop": partial(request_stop, config.name),
         }
-        self._alerts = start_alerts(config, self._children, handlers)
+        self._alerts = start_alerts(config, self._children)
+        if self._alerts is not None:
+            handlers = self._alerts.extend_handlers(handlers)
+        # Last, because other threads call the handlers from now on.
         self._control = ControlServer(config.run_path, handlers)
         self._run_files.add_in_use(self._control.path, self._control.listen_again)
 

@@ -34,6 +34,9 @@ _REQUEST_TIMEOUT = 4.0
 _FOLLOW_TIMEOUT = 3.0
 _RETRY_INTERVAL = 0.25
 _KILL_TIMEOUT = 2.0  # until killed commands have ended
+_SHORTEST_SURVEY = 0.25
+
+_SURVEY_SHARE = 0.25  # of the time that is left to step down; the rest is for the switchover
 
 
 class SwitchoverCoordinator:
@@ -113,7 +116,10 @@ class SwitchoverCoordinator:
             run_in_thread(partial(ask, name, "leaving"))
 
     def switch_over(self, name: str, report: Callable[[str], None], catch_up: float = CATCH_UP_TIMEOUT) -> str:
-        """Hand this primary's role to node `name`. Return a message, or raise SupervisorError."""
+        """Hand this primary's role to node `name`. Return a message, or raise SupervisorError.
+
+        Unlike `step_down`, this always releases the commit locks, because the node goes on serving.
+        """
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
         timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
@@ -165,8 +171,8 @@ class SwitchoverCoordinator:
             return time.monotonic() > deadline
 
         # Writes continue during the survey, unless the server has exited.
-        limit = (deadline - time.monotonic()) / 4 if self._survey.health.app.is_serving else 0.0
-        _, others = self.ask_members(max(_RETRY_INTERVAL, limit))
+        limit = _SURVEY_SHARE * (deadline - time.monotonic()) if self._survey.health.app.is_serving else 0.0
+        _, others = self.ask_members(max(_SHORTEST_SURVEY, limit))
         name = self.best_successor(rank(others))
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
@@ -224,6 +230,7 @@ class SwitchoverCoordinator:
 
     def _most_advanced(self, names: Sequence[str], timeout: float) -> str | None:
         """Return the node with the most transactions; None if none of them can become the primary."""
+        # Each node gets two requests.
         answers = call_for_each(names, partial(self._count_transactions, timeout=timeout), 2 * timeout)
         counts = {name: count for name, count in answers.items() if count is not None}
         return max(counts, key=lambda name: counts[name], default=None)
@@ -237,7 +244,7 @@ class SwitchoverCoordinator:
                 return sum(position.txid for position in client.positions().values())
         except LiteFSApiError as error:
             if isinstance(error.__cause__, TimeoutError):
-                # The node is busy, and may answer the next time.
+                # The node is busy, and may answer the next time. So it stays a candidate, but ranks last.
                 return 0
         return None
 
@@ -250,4 +257,5 @@ class SwitchoverCoordinator:
             raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
         if info.is_primary:
             return this
+        # A replica can still name itself as the primary.
         return None if info.primary == this else info.primary

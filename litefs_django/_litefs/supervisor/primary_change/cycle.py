@@ -43,22 +43,30 @@ class Cycle(Watch):
     interval = activity.INTERVAL
 
     def __init__(self, survey: Survey, switchovers: SwitchoverCoordinator) -> None:
-        self.waits: dict[str, float] = {}  # seconds until each better node may get the role
-        self.chosen_at: float | None = None
-        self.migrated_at: float | None = None  # nodes that have run since then lack this one's migrations
         self._config = survey.config
         self._litefs = survey.litefs
         self._health = survey.health
         self._survey = survey
         self._switchovers = switchovers
+
+        # The threads of the control socket set these. Each change makes `_update_survey` ask the other nodes again.
+        self.chosen_at: float | None = None  # when an admin chose this node, until it loses the role
+        self.migrated_at: float | None = None  # nodes that have run since then lack this one's migrations
+
+        # Only the cycle's thread changes these.
+        self.waits: dict[str, float] = {}  # seconds until each better node may get the role
+        self._switchover: Future[None] | None = None
+
+        # `_hand_over` changes these, too, in the switchover's thread. No handover is decided while that runs.
         self._preference = Preference()
         self._pause = HandoverPause()
+        self._next_switchover = 0.0
+        self._logged: set[str] = set()  # the lines that were logged since the problem began
+
+        # The probes are idle until `check` gives them an occasion, so none calls `wake` before the cycle has started.
         self._successor = Probe("successor-probe", self._health.has_successor, self.wake).start()
         self._databases = Probe("database-probe", self._health.check_databases, self.wake).start()
         self._cluster = Probe("cluster-probe", self._ask_cluster, self.wake, _SURVEY_INTERVAL).start()
-        self._switchover: Future[None] | None = None
-        self._next_switchover = 0.0
-        self._logged: set[str] = set()  # the lines that were logged since the problem began
 
     def keep_role(self) -> None:
         """Hand the role to no better node: an admin has chosen this one."""
@@ -87,6 +95,7 @@ class Cycle(Watch):
         elif decision.reason:
             self._log_once(decision.reason)
         elif not facts.own.is_serious and self._has_rested(_SURVEY_INTERVAL):
+            # The problem has ended: a survey has had the time to find it again. Log the next one anew.
             self._logged.clear()
 
     def _has_rested(self, seconds: float = 0.0) -> bool:
@@ -177,9 +186,10 @@ class Cycle(Watch):
         has_defect = self._survey.own_defects().is_serious or self._survey.suspected
         if not has_defect and not better:
             return Situation()
+        # A node that lacks this one's migrations is no better primary. But it may replace one with a defect.
         own, others = self._switchovers.ask_members(started_after=None if has_defect else self.migrated_at)
         fit = {name: reason for name, reason in better.items() if others.get(name) == Defect.NONE}
-        if has_defect and self.migrated_at:
+        if has_defect and self.migrated_at is not None:
             # These answers do not show which nodes lack the migrations.
             fit = {}
         return Situation(own=own, others=others, better=fit)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from litefs_django._litefs.health.supervisor_status import UnplannedChange
 from litefs_django._litefs.supervisor.primary_change.decision import REASONS, Defect
@@ -14,11 +14,25 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 _KEPT = 5  # unplanned changes
 _DELAY = 1.0  # seconds after a change until LiteFS's log and the previous primary's notice have arrived
 _PROBE_DELAY = 5.0  # seconds until this node, too, has found that the previous primary's server fails
-_NOTICE_TIME = 45.0  # seconds until a notice expires
+_NOTICE_TIME = 45.0  # seconds for which a notice or a handoff can explain a change
+
+
+@dataclass(frozen=True, slots=True)
+class _Notice:
+    """A primary's announcement that it is leaving its role. `defect` is "" for a planned stop."""
+
+    received_at: float
+    defect: str
 
 
 class PrimaryHistory:
-    """Counts `changes` of the primary, and `seconds_without` one. Without Raft, `failing_servers` replaces notices."""
+    """Counts `changes` of the primary, and `seconds_without` one. Keeps the unplanned changes to this node.
+
+    A change to this node is judged only after a delay, because the evidence for it can arrive later than the role.
+    Without Raft there are no notices, so the caller passes `failing_servers` instead.
+
+    The main thread calls `update`. Other threads only read, or add a notice.
+    """
 
     def __init__(self, this_name: str, failing_servers: Callable[[], Collection[str]] | None = None) -> None:
         self.changes = 0
@@ -26,14 +40,14 @@ class PrimaryHistory:
         self._this_name = this_name
         self._failing_servers = failing_servers
         self._delay = _PROBE_DELAY if failing_servers else _DELAY
-        self._primary: str | None = None
-        self._predecessor: str | None = None  # of this node, until the change is recorded
         now = time.monotonic()
-        self._updated = now
-        self._changed_at = now
-        self._used_handoff = now  # each handoff explains only one change
-        self._notices: dict[str, tuple[float, str]] = {}  # the time and the defect, by node
-        self._unplanned: list[tuple[float, UnplannedChange]] = []
+        self._updated_at = now
+        self._primary: str | None = None  # the last known one
+        self._changed_at = now  # when it got the role
+        self._predecessor: str | None = None  # of this node, until the change is judged
+        self._used_handoff = now  # the last `handoff_at` that was judged: each explains only one change
+        self._notices: dict[str, _Notice] = {}  # by node
+        self._unplanned: list[tuple[float, UnplannedChange]] = []  # each with its time
 
     @property
     def unplanned(self) -> list[UnplannedChange]:
@@ -41,7 +55,7 @@ class PrimaryHistory:
 
     def expect_change(self, primary: str, defect: str) -> None:
         """Note that this primary is about to leave its role; as planned if `defect` is ""."""
-        self._notices[primary] = time.monotonic(), defect
+        self._notices[primary] = _Notice(time.monotonic(), defect)
 
     def update(self, report: MountReport, handoff_at: float = 0.0) -> None:
         """Count a change of the primary. Call this several times per second.
@@ -50,41 +64,51 @@ class PrimaryHistory:
         """
         now = time.monotonic()
         if not report.has_primary:
-            self.seconds_without += now - self._updated
-        self._updated = now
-        primary = self._this_name if report.is_primary else report.primary
-        # A replica that names itself as its primary tells nothing about the current one.
-        is_consistent = report.is_primary or primary != self._this_name
-        has_changed = is_consistent and primary not in (None, self._primary)
-        if self._predecessor and (has_changed or now > self._changed_at + self._delay):
+            self.seconds_without += now - self._updated_at
+        self._updated_at = now
+        new_primary = self._find_new_primary(report)
+        # A further change ends the delay, because it replaces `_changed_at`.
+        if self._predecessor and (new_primary is not None or now > self._changed_at + self._delay):
             is_handoff = handoff_at > max(self._used_handoff, now - _NOTICE_TIME)
-            self._record(self._predecessor, is_handoff=is_handoff)
+            self._judge_change(self._predecessor, is_handoff=is_handoff)
             self._predecessor = None
             self._used_handoff = handoff_at
-        if has_changed:
-            if self._primary is not None:
-                self.changes += 1
-            if report.is_primary:
-                self._predecessor = self._primary
-            elif self._primary is not None:
-                self._notices.pop(self._primary, None)
-            self._primary = primary
-            self._changed_at = now
+        if new_primary is not None:
+            self._count_change(new_primary, now)
 
-    def _take_notice(self, name: str) -> str | None:
-        """Return the defect that a node has recently announced: "" for a planned stop, None without a notice."""
-        notice = self._notices.pop(name, None)
-        if notice is None:
+    def _find_new_primary(self, report: MountReport) -> str | None:
+        """Return the primary that the report shows, unless it is the last known one."""
+        if report.is_primary:
+            primary: str | None = self._this_name
+        elif report.primary == self._this_name:
+            # A replica that names itself as its primary tells nothing about the current one.
             return None
-        received_at, defect = notice
-        return defect if received_at > self._changed_at - _NOTICE_TIME else None
+        else:
+            primary = report.primary
+        return None if primary == self._primary else primary
 
-    def _record(self, previous: str, *, is_handoff: bool) -> None:
+    def _count_change(self, primary: str, now: float) -> None:
+        previous = self._primary
+        self._primary = primary
+        self._changed_at = now
+        if previous is None:
+            return
+        self.changes += 1
+        if primary == self._this_name:
+            self._predecessor = previous
+        else:
+            # The notice was about this change, which the new primary judges.
+            self._notices.pop(previous, None)
+
+    def _judge_change(self, previous: str, *, is_handoff: bool) -> None:
         """Keep the change from `previous` to this node, unless it was planned."""
-        defect = self._take_notice(previous)
+        notice = self._notices.pop(previous, None)
+        if notice is not None and notice.received_at <= self._changed_at - _NOTICE_TIME:
+            notice = None
+        defect = notice.defect if notice else ""
         if is_handoff and self._failing_servers and previous in self._failing_servers():
             defect = REASONS[Defect.SERVER_FAILS]
-        has_vanished = defect is None and not is_handoff
-        if defect or has_vanished:
-            change = UnplannedChange(id=secrets.token_hex(8), age=0.0, previous=previous, reason=defect or "")
+        is_failover = notice is None and not is_handoff
+        if defect or is_failover:
+            change = UnplannedChange(id=secrets.token_hex(8), age=0.0, previous=previous, reason=defect)
             self._unplanned = [*self._unplanned, (self._changed_at, change)][-_KEPT:]

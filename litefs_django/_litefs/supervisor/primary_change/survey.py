@@ -76,7 +76,7 @@ class Survey:
         config = self.config
         servers = self.health.servers
         relays = Peers({**config.urls, **config.witnesses}, config.identity)
-        clocks = {}
+        clocks = {}  # as in `_clocks`; the threads of `ask_supervisor` add one key each
 
         def ask_supervisor(name: str) -> SupervisorStatus:
             if not config.has_relay:
@@ -89,29 +89,35 @@ class Survey:
         def ask_server(name: str) -> bool:
             return servers[name].is_ready(timeout)
 
-        asked = [name for name in names if name in servers] if asks_servers else []
-        working = [name for name in asked if not servers[name].fault]
+        checked = [name for name in names if name in servers] if asks_servers else []
+        # A server with a known fault counts as not ready, without a further request.
+        working = [name for name in checked if not servers[name].fault]
         readiness = run_in_thread(lambda: call_for_each(working, ask_server, timeout))
         statuses = call_for_each(names, ask_supervisor, timeout)
         if _differ((self._clocks() | clocks).values()):
-            # A witness decides between two nodes with data.
+            # A witness decides between two nodes with data. Only its entry in `clocks` matters.
             call_for_each(config.witnesses, ask_supervisor, timeout)
         ready = readiness.result()
-        now = time.monotonic()
         wrong = decision.wrong_clocks(self._clocks() | clocks)
         found = {}
         for name in names:
+            # A node without an answer gets an empty status, which counts as down.
             status = statuses.get(name, SupervisorStatus(node=name))
-            started_at = now - (status.uptime or 0.0)
-            is_outdated = started_after is not None and started_at < started_after
-            has_ready_server = name not in asked or ready.get(name, False)
-            has_started = bool(status.application) or not config.has_relay
+            has_ready_server = name not in checked or ready.get(name, False)
             found[name] = why_not_primary(
                 replace(status, failing_servers={**status.failing_servers, **self.health.failing_servers}),
-                is_ready=has_started and has_ready_server and not is_outdated,
+                is_ready=has_ready_server and self._has_started(status, started_after),
                 has_wrong_clock=name in wrong,
             )
         return self._confirm_own_defects(statuses.values(), wrong), found
+
+    def _has_started(self, status: SupervisorStatus, after: float | None) -> bool:
+        """Return True if a node runs its application, and its supervisor has not started before `after`."""
+        started_at = time.monotonic() - (status.uptime or 0.0)
+        if after is not None and started_at < after:
+            return False
+        # Without Raft, the status does not show the application.
+        return bool(status.application) or not self.config.has_relay
 
     def _confirm_own_defects(self, others: Collection[SupervisorStatus], wrong_clocks: Collection[str]) -> Defect:
         """Return `own_defects`, and the `suspected` ones that the other nodes confirm."""

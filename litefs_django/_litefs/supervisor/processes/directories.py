@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -27,6 +28,7 @@ logger = logging.getLogger(__name__)
 _ANSWER_TIMEOUT = 6.0
 _INTERVAL = 2.0
 _INTERVAL_AFTER_FAULT = 0.1
+_POLL_INTERVAL = 0.1  # while a request waits for its directories
 _MOUNT_TIMEOUT = 60.0  # without progress
 
 
@@ -40,12 +42,15 @@ class SharedDirectories:
         self._config = config
         self._children = children
         self._configured = {path: name for name, path in config.directories.items()}
-        self._wanted: dict[Path, str] = {}
+        # The names of the directories to serve, by path. It is replaced under the lock, so readers need none.
+        self._wanted: Mapping[Path, str] = {}
+        self._lock = threading.Lock()
         self._processes: list[_DirectoryProcess] = []
 
     def mount(self) -> Iterator[str]:
         """Yield the status until the directories of the settings work. Raise SupervisorError."""
-        self._wanted = {**self._wanted, **self._configured}
+        with self._lock:
+            self._wanted = {**self._wanted, **self._configured}
         while not self._are_working(self._configured):
             yield "waiting for the shared directories"
 
@@ -53,15 +58,18 @@ class SharedDirectories:
         """Handle a request for further directories. Return when they work. Thread-safe. Raise SupervisorError."""
         requested = {Path(path): name for name, path in request["directories"].items()}
         paths = {path: name for path, name in requested.items() if path not in self._configured}
-        self._wanted = {**paths, **self._wanted}
+        with self._lock:
+            self._wanted = {**paths, **self._wanted}
         since = time.monotonic()
         while not self._are_working(paths):
             if shared_mounts.has_changed_since(self._config.run_path, since, shared_mounts.COPYING):
                 since = time.monotonic()
                 report("copying the local files")
-            if time.monotonic() > since + _MOUNT_TIMEOUT or not paths.keys() <= self._wanted.keys():
+            # The main thread drops the directories if it cannot open them, or if the node stops.
+            is_dropped = not paths.keys() <= self._wanted.keys()
+            if is_dropped or time.monotonic() > since + _MOUNT_TIMEOUT:
                 raise SupervisorError("The shared directories cannot be mounted. The log of litefs_run has the reason.")
-            time.sleep(_INTERVAL_AFTER_FAULT)
+            time.sleep(_POLL_INTERVAL)
 
     def _are_working(self, paths: Mapping[Path, str]) -> bool:
         working = {path for process in self._processes if not process.fault for path in process.paths}
@@ -84,14 +92,16 @@ class SharedDirectories:
                 raise
             # Only the deploy fails. The running release does not need these directories.
             logger.error(str(error))
-            self._wanted = {path: name for path, name in self._wanted.items() if path not in paths}
+            with self._lock:
+                self._wanted = {path: name for path, name in self._wanted.items() if path not in paths}
 
     def problems(self) -> list[Problem]:
         return [Rule.NODE_FAULT.problem(process.fault) for process in self._processes if process.fault]
 
     def stop(self) -> Iterator[str]:
         """Yield the status until the processes have ended, and the directories are local again."""
-        self._wanted = {}
+        with self._lock:
+            self._wanted = {}
         processes = self._processes
         self._processes = []
         for process in processes:
@@ -107,7 +117,7 @@ class _DirectoryProcess(Watch):
     def __init__(self, config: SupervisorConfig, children: ProcessManager, paths: Mapping[Path, str]) -> None:
         self.paths = paths
         self.fault = "The shared directories are not mounted yet."
-        self._last_responder: ChildProcess | None = None
+        self._last_responder: ChildProcess | None = None  # the process at the last successful check
         # Each mount hides a local directory. The process copies the files in there through its descriptor.
         self._descriptors = {path: _open_and_seal(path) for path in paths}
         mounts = json.dumps([[name, str(path), self._descriptors[path]] for path, name in paths.items()])

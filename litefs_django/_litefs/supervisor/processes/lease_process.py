@@ -33,6 +33,7 @@ NAME = "lease"
 _GRACE = 1.0  # between SIGTERM and SIGKILL
 _ANSWER_TIMEOUT = 1.0
 _RETRY_INTERVAL = 0.1
+_CHANGE_INTERVAL = 0.05  # between two requests for a change
 _CHANGE_TIMEOUT = 10.0  # for a change of the members
 _HANG_TIMEOUT = 30.0  # without a heartbeat; longer than a loaded machine or a short SIGSTOP delays it
 
@@ -54,7 +55,7 @@ class LeaseProcess(RestartedProcess):
         self._node_file = node_file
         self._wake = wake
         self._stall_detector = StallDetector(_HANG_TIMEOUT)
-        self._releasing: Loop | None = None
+        self._releasing: Loop | None = None  # the main thread sets it, and the loop itself resets it at its end
 
     @property
     def can_start_litefs(self) -> bool:
@@ -99,18 +100,23 @@ class LeaseProcess(RestartedProcess):
             raise
 
     def _release(self) -> None:
-        """Try once to return the lease. End the thread if that has worked, or the lease has expired."""
-        assert self._releasing is not None
+        """Try once to return the lease. End the thread if that has worked, or the lease has expired.
+
+        A lease process that was stopped for a while could get the request after the next LiteFS has a lease. So each
+        request is valid only until its timeout, in CLOCK_BOOTTIME, and the next one waits until then.
+        """
+        loop = self._releasing
+        assert loop is not None
         valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
-        # The lease process ignores this request after `valid_until`, for instance if it was stopped for a while.
-        self._releasing.interval = _ANSWER_TIMEOUT
+        # This pause remains if the request raises an error.
+        loop.interval = _ANSWER_TIMEOUT
         is_released = self._request("PUT", f"/litefs_django/left?until={valid_until}") is not None
         if is_released or boottime_ns() > self._node_file.deadline:
-            self._releasing.stop()
+            loop.stop()
             self._releasing = None
             self._wake()
         else:
-            self._releasing.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
+            loop.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
 
     def status(self) -> LeaseStatus | None:
         """Return the state of the lease; None if the process does not answer."""
@@ -155,7 +161,7 @@ class LeaseProcess(RestartedProcess):
                 raise SupervisorError(result.message)
             if result.status is ChangeStatus.DONE:
                 return result.message
-            time.sleep(_RETRY_INTERVAL / 2)
+            time.sleep(_CHANGE_INTERVAL)
         if result.status is ChangeStatus.BLOCKED:
             raise SupervisorError(result.message)
         raise SupervisorError(

@@ -24,7 +24,7 @@ T = TypeVar("T")
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
-_FILES_INTERVAL = 1.0  # on a replica, while the primary stays the same
+_FILES_INTERVAL = 1.0  # between two reads of the special files on a replica, while the primary stays the same
 _NEW_MESSAGE = 0.5  # seconds; a smaller change in the last message's time is only an inexact reading
 _SIGNALS = signal.valid_signals()
 
@@ -75,6 +75,12 @@ class MountWatch(Watch):
     `report` is the latest state. `blocked_since` is time.monotonic() at the start of the current read, if there is one.
     `is_replaced` returns True if a node is known to have lost the lease. `is_lease_elsewhere` returns True if this node
     cannot have become the primary.
+
+    Each check uses the cheapest source that is sufficient:
+
+    1. `_confirm_replica` keeps the last report of a replica while another node has the lease. LiteFS gets no request.
+    2. `_confirm_role` checks the role with one `stat` of a database, which is writable only on the primary.
+    3. `_read_files` reads LiteFS's special files, and makes a new report.
     """
 
     name = "observer"
@@ -88,19 +94,24 @@ class MountWatch(Watch):
         is_replaced: Callable[[str], bool] = lambda name: False,
         is_lease_elsewhere: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.report = MountReport()
-        self.blocked_since: float | None = None
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
-        self._database_path = str(mount_path / self._database) if self._database else ""
-        self._device: int | None = None
+        self._database_path = str(mount_path / self._database) if self._database else None
         self._on_change = on_change
         self._is_replaced = is_replaced
         self._is_lease_elsewhere = is_lease_elsewhere
-        self._skipped_reads = 0
+
+        # Only the watch's thread changes these.
+        self.report = MountReport()
+        self.blocked_since: float | None = None
+        self._skipped_reads = 0  # checks in a row that `_confirm_replica` has answered
+
+        # Each read updates these, also the fence's in `is_surely_replica`. They need no lock: each is one observation
+        # of the mount, and either thread's is valid.
+        self._device: int | None = None  # st_dev of the database at the last `stat`
         self._files_read_at = 0.0
-        self._sent_at = -math.inf
-        self._heard_at = -math.inf
+        self._sent_at = -math.inf  # when the primary sent its last message, as computed from the lag
+        self._heard_at = -math.inf  # when a read last showed a new message
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
@@ -112,7 +123,8 @@ class MountWatch(Watch):
         if self._confirm_replica(now):
             self._skipped_reads += 1
             return
-        # The skipped reads might have blocked, too.
+        # LiteFS may have hung since the first skipped read. Count that time, so that skipping does not delay the
+        # detection of a deadlock.
         self.blocked_since = now - self._skipped_reads * _INTERVAL
         self._skipped_reads = 0
         try:
@@ -157,6 +169,8 @@ class MountWatch(Watch):
 
     def _confirm_role(self, *, is_primary: bool) -> bool:
         """Return True if one cheap call shows this role. Remember the mount's device for the next call."""
+        if self._database_path is None:
+            return False
         try:
             status = os.stat(self._database_path)
         except OSError:
@@ -185,9 +199,8 @@ class MountWatch(Watch):
                 # This process is out of descriptors. LiteFS may be fine.
                 raise cause from None
             return MountReport()
-        if lag is not None and abs(start - lag - self._sent_at) > _NEW_MESSAGE:
-            self._sent_at = start - lag
-            self._heard_at = start
+        if lag is not None:
+            self._record_message(start, lag)
         return MountReport(
             is_up=True,
             has_primary=is_primary or (lag is not None and lag < _SILENCE),
@@ -197,3 +210,14 @@ class MountWatch(Watch):
             time=start,
             heard_at=self._heard_at,
         )
+
+    def _record_message(self, now: float, lag: float) -> None:
+        """Update `_heard_at` if LiteFS has processed a new message.
+
+        The lag compares two machines' clocks, so its size says little. But it grows as fast as time passes until the
+        next message arrives. So `now - lag` changes only with a message.
+        """
+        sent_at = now - lag
+        if abs(sent_at - self._sent_at) > _NEW_MESSAGE:
+            self._sent_at = sent_at
+            self._heard_at = now

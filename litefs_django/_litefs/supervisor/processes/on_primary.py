@@ -20,6 +20,7 @@ from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.threads import run_in_thread
@@ -42,12 +43,13 @@ class CommandRunner:
         self._children = children
         self._stop_timeout = stop_timeout
         self._backoff = Backoff()
-        self._is_wanted = False
+        self._is_wanted = False  # in the last `update`
+        self.child: ChildProcess | None = None  # until its whole group has ended
+        self._is_stop_failure_logged = False  # for this child
+        # A *run* lasts until the supervisor itself stops the command. Restarts after a crash belong to the same run.
         self._run_id = ""
-        self._is_stop_failure_logged = False
-        self._failures = 0
+        self._failures = 0  # in a row, in this run
         self._last_failure = ""
-        self.child: ChildProcess | None = None
 
     def update(self, lock: int | None) -> None:
         """Start or stop the command if necessary. Does not block.
@@ -125,13 +127,12 @@ class OnPrimaryCommands:
     def __init__(self, config: SupervisorConfig, children: ProcessManager, litefs: LiteFSProcess) -> None:
         self._config = config
         self._litefs = litefs
-        self._primary_until = 0.0
+        self._lock = _NodeLock(config.run_path / _LOCK)
+        self._primary_until = 0.0  # until then, this node counts as the primary without a new report
+        # The end of the last pause; infinite during one. The switchover's thread sets it.
         self._resume_time = 0.0
         self._is_paused = False
-        self._lock: int | None = None
-        self._is_waiting_for_lock = False
-        self._has_orphans = self.are_running
-        self._remote: _RemoteCommands | None = None
+        self._remote: _RemoteCommands | None = None  # a new one each time this node becomes the primary
         self._commands = [
             CommandRunner(f"primary-{number}", argv, children, config.command_timeout)
             for number, argv in enumerate(config.on_primary, 1)
@@ -144,18 +145,12 @@ class OnPrimaryCommands:
     @property
     def are_running(self) -> bool:
         """True if commands run on this node, even those of an earlier litefs_run, or if they may start."""
-        # The file of a lock that this process holds may have been removed.
-        if self._lock is not None:
-            return True
-        lock = _take_lock(self._config.run_path)
-        if lock is not None:
-            os.close(lock)
-        return lock is None
+        return self._lock.is_taken
 
     @property
     def orphans_lock(self) -> Path | None:
         """The lock file while processes of an earlier litefs_run hold it, which keeps new commands from starting."""
-        return self._config.run_path / _LOCK if self._has_orphans else None
+        return self._lock.path if self._lock.has_orphans else None
 
     def problems(self) -> list[Problem]:
         return [problem for command in self._commands for problem in command.problems()]
@@ -175,23 +170,25 @@ class OnPrimaryCommands:
 
     def update(self, *, may_run: bool) -> None:
         """Start or stop the commands if necessary. Does not block."""
-        if self._has_orphans:
-            self._has_orphans = self._lock is None and self.are_running
-        report = self._litefs.mount_report
+        self._lock.check_orphans()
+        self._update_role(self._litefs.mount_report)
+        may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
+        lock = self._take_lock_to_run() if may_run and self._commands else None
+        for command in self._commands:
+            command.update(lock)
+        if not may_run and not self.children:
+            self._lock.release()
+
+    def _update_role(self, report: MountReport) -> None:
+        """Follow LiteFS's role. Without Raft, a LiteFS that is down keeps it until `_primary_until`."""
         if report.is_primary:
             self._primary_until = report.time + _ROLE_TIMEOUT
+            # A report from before the end of a switchover may show a role that this node has handed over since.
             self._is_paused = report.time < self._resume_time
         elif report.is_up or self._config.lease is not None:
             # This node is a replica, or its LiteFS is down. With Raft, the lease is then returned at once.
             self._primary_until = 0.0
             self._remote = None
-        may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
-        lock = self._take_lock_to_run() if may_run and self._commands else None
-        for command in self._commands:
-            command.update(lock)
-        if self._lock is not None and not may_run and not self.children:
-            os.close(self._lock)
-            self._lock = None
 
     def _take_lock_to_run(self) -> int | None:
         """Take the lock. Return it once no commands run on other nodes, otherwise None.
@@ -202,16 +199,50 @@ class OnPrimaryCommands:
         2. Each asks the other one, whose lock is still free.
         3. Both take their lock, and start the commands.
         """
-        if self._lock is None:
-            self._lock = _take_lock(self._config.run_path)
-            if self._lock is None and not self._is_waiting_for_lock:
-                logger.info("waiting for processes of --on-primary commands that an earlier litefs_run has started")
-            self._is_waiting_for_lock = self._lock is None
-            if self._lock is None:
-                return None
+        if not self._lock.take():
+            return None
         if self._remote is None:
             self._remote = _RemoteCommands(self._config)
-        return self._lock if self._remote.ask_if_ended() else None
+        return self._lock.descriptor if self._remote.ask_if_ended() else None
+
+
+class _NodeLock:
+    """The lock that the commands of this node inherit. Other threads may only read its attributes.
+
+    `has_orphans` is True while processes of an earlier litefs_run still hold it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.descriptor: int | None = None  # while this process holds the lock
+        self.has_orphans = not _is_free(path)
+        self._is_wait_logged = False
+
+    @property
+    def is_taken(self) -> bool:
+        # The file of a lock that this process holds may have been removed.
+        return self.descriptor is not None or not _is_free(self.path)
+
+    def check_orphans(self) -> None:
+        if self.has_orphans:
+            self.has_orphans = self.descriptor is None and not _is_free(self.path)
+
+    def take(self) -> bool:
+        """Return True if this process holds the lock now. Does not block."""
+        if self.descriptor is None:
+            self.descriptor = _take_lock(self.path)
+        if self.descriptor is not None:
+            self._is_wait_logged = False
+            return True
+        if not self._is_wait_logged:
+            logger.info("waiting for processes of --on-primary commands that an earlier litefs_run has started")
+            self._is_wait_logged = True
+        return False
+
+    def release(self) -> None:
+        if self.descriptor is not None:
+            os.close(self.descriptor)
+            self.descriptor = None
 
 
 class _RemoteCommands:
@@ -220,7 +251,7 @@ class _RemoteCommands:
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
         self._deadline = time.monotonic() + config.command_timeout  # for a node that does not answer
-        self._names = config.others if config.is_elected else []
+        self._names = config.others if config.is_elected else []  # where they may run; only `_ask` replaces it
         self._asking: Future[None] | None = None
         self._is_logged = False
 
@@ -249,10 +280,18 @@ class _RemoteCommands:
         return time.monotonic() < self._deadline
 
 
-def _take_lock(run_path: Path) -> int | None:
+def _is_free(path: Path) -> bool:
+    descriptor = _take_lock(path)
+    if descriptor is None:
+        return False
+    os.close(descriptor)
+    return True
+
+
+def _take_lock(path: Path) -> int | None:
     """Return a descriptor that holds the lock until it and all its copies are closed. None if the lock is taken."""
     try:
-        descriptor = os.open(run_path / _LOCK, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        descriptor = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError:  # out of descriptors
         return None
     try:

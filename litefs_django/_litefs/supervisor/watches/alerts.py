@@ -47,10 +47,10 @@ class AlertWatch(Watch):
         heartbeat = [HEARTBEAT_CHANNEL] if config.heartbeat_url else []
         self._lock = threading.RLock()  # for the following attributes; never held during I/O
         self._file = LedgerFile(config.settings.data_path)
-        self._ledger = self._file.load(now)
+        self._ledger = self._file.load(now)  # the tracker and the dispatcher both change it
         self._tracker = Tracker(node, config.channels, self._ledger, now)
         self._dispatcher = Dispatcher(node, [*config.channels, *heartbeat], self._ledger, now)
-        self._outbox: dict[str, Message] = {}
+        self._outbox: dict[str, Message] = {}  # by channel
         self._senders: dict[ChildProcess, set[str]] = {}  # with the channels whose result is missing
 
     def check(self) -> None:
@@ -82,14 +82,20 @@ class AlertWatch(Watch):
             messages = self._outbox
             self._outbox = {}
             for child in list(self._senders):
-                if child.is_running and time.monotonic() - child.start_time > _COMMAND_TIMEOUT:
-                    child.stop(0)
-                if not child.is_running or child.is_gone:
-                    reason = "timed out" if child.is_stopping else f"ended with {child.exit_reason}"
-                    for channel in self._senders.pop(child):
-                        self._finish(channel, "" if child.returncode == 0 else f"litefs_alerts {reason}")
+                self._check_sender(child)
         if messages:
             self._start_sender(messages)
+
+    def _check_sender(self, child: ChildProcess) -> None:
+        """Kill a sender that takes too long. Once it has ended, its exit code stands for the results that it owes."""
+        if child.is_running and time.monotonic() - child.start_time > _COMMAND_TIMEOUT:
+            child.stop(0)
+        if child.is_running and not child.is_gone:
+            return
+        reason = "timed out" if child.is_stopping else f"ended with {child.exit_reason}"
+        error = "" if child.returncode == 0 else f"litefs_alerts {reason}"
+        for channel in self._senders.pop(child):
+            self._finish(channel, error)
 
     def _start_sender(self, messages: Mapping[str, Message]) -> None:
         environment = {MESSAGES: json.dumps(messages)}
@@ -109,7 +115,12 @@ class AlertWatch(Watch):
             self._dispatcher.finish(channel, error)
             self._file.save(self._ledger, time.monotonic())
 
-    def add_status(self, status: Handler, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
+    def extend_handlers(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
+        """Return the handlers of the control socket, with the parts for alerts."""
+        status = partial(self._add_status, handlers["status"])
+        return {**handlers, "status": status, "alert_result": self._receive_result}
+
+    def _add_status(self, status: Handler, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         """Return the result of the handler `status`, with the fields about alerts."""
         content = status(request, report)
         with self._lock:
@@ -119,7 +130,7 @@ class AlertWatch(Watch):
                 "alert_errors": self._dispatcher.errors,
             }
 
-    def receive_result(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
+    def _receive_result(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
         """Record a channel's result at once, while the command may still wait for other channels."""
         channel = request["channel"]
         error = request["error"]
@@ -132,11 +143,9 @@ class AlertWatch(Watch):
                     self._finish(channel, error)
 
 
-def start_alerts(config: SupervisorConfig, children: ProcessManager, handlers: dict[str, Handler]) -> AlertWatch | None:
-    """Start the watch if alerts are on, and add its part to the `handlers` of the control socket."""
+def start_alerts(config: SupervisorConfig, children: ProcessManager) -> AlertWatch | None:
+    """Start the watch if alerts are on."""
     watch_config = read_config(config.run_path)
     if watch_config is None:
         return None
-    watch = AlertWatch(watch_config, config.peers, children)
-    handlers.update(status=partial(watch.add_status, handlers["status"]), alert_result=watch.receive_result)
-    return watch.start()
+    return AlertWatch(watch_config, config.peers, children).start()
