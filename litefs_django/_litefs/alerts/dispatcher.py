@@ -14,18 +14,24 @@ from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _PROMPT_CHANGES = 3  # changes of the primary in a day, after which further ones are collected
+_CHECKS_AFTER_CHANGE = 3  # beyond PATIENCE, until the failure that has caused a change is reported
 
 
 @dataclass(slots=True)
 class _Channel:
     """The state of sending to one recipient."""
 
-    is_busy: bool = False
+    is_busy: bool = False  # from the start of an attempt until `finish`
     news: dict[str, Entry] = field(default_factory=dict)  # of the last attempt
     tried_at: float = float("-inf")
-    waiting_since: float | None = None
-    failures: int = 0
+    waiting_since: float | None = None  # while there is work, but it is not this node's turn yet
+    failures: int = 0  # in a row
     error: str = ""
+
+    def begin_attempt(self, now: float) -> None:
+        self.is_busy = True
+        self.tried_at = now
+        self.waiting_since = None
 
 
 class Dispatcher:
@@ -44,9 +50,12 @@ class Dispatcher:
     @property
     def errors(self) -> dict[str, str]:
         """The last error of each channel that fails. A single lost heartbeat does not count."""
-        tolerated = {HEARTBEAT_CHANNEL: 1}
-        channels = self._channels.items()
-        return {name: channel.error for name, channel in channels if channel.failures > tolerated.get(name, 0)}
+        errors = {}
+        for name, channel in self._channels.items():
+            tolerated = 1 if name == HEARTBEAT_CHANNEL else 0
+            if channel.failures > tolerated:
+                errors[name] = channel.error
+        return errors
 
     def take_messages(self, view: View, now: float) -> dict[str, Message]:
         """Return the messages to send now, by channel, and mark their channels as busy."""
@@ -55,9 +64,9 @@ class Dispatcher:
         lasting = [problem for key, problem in view.problems.items() if key in valid and valid[key].kind == "open"]
         messages = {}
         for name, channel in self._channels.items():
-            news = {key: entry for key, entry in valid.items() if name in entry.pending}
             if name == HEARTBEAT_CHANNEL or channel.is_busy:
                 continue
+            news = {key: entry for key, entry in valid.items() if name in entry.pending}
             if not self._has_work(name, news, now):
                 channel.waiting_since = None
                 continue
@@ -65,31 +74,41 @@ class Dispatcher:
                 channel.waiting_since = now
             # Each node that ranks before this one gets its time to send first.
             if now - channel.waiting_since >= self._rank(name, view, now) * times.RETRY:
-                channel.is_busy = True
+                channel.begin_attempt(now)
                 channel.news = news
-                channel.tried_at = now
-                channel.waiting_since = None
                 messages[name] = compose(news.values(), lasting, self._name, view.primary, now)
         return messages
 
     def take_heartbeat(self, view: View, now: float) -> bool:
-        """Return True if this node must request HEARTBEAT_URL now."""
+        """Return True if this node must request HEARTBEAT_URL now, and mark that channel as busy."""
         channel = self._channels.get(HEARTBEAT_CHANNEL)
+        if channel is None or channel.is_busy:
+            return False
+        # Requests begin only in a check, so use the check that is nearest to the due time.
+        due_at = channel.tried_at + times.HEARTBEAT - times.INTERVAL / 2
+        if now < max(self._ready_at, due_at) or not self._is_healthy(view):
+            return False
+        # Without Raft, only the primary knows the state of the backup, and other nodes lack its status.
+        has_turn = view.primary in view.supervisors and self._rank(HEARTBEAT_CHANNEL, view, now) == 0
+        # After a failure, this node retries out of turn: only a success ends its error.
+        if not has_turn and not channel.failures:
+            return False
+        channel.begin_attempt(now)
+        return True
+
+    def _is_healthy(self, view: View) -> bool:
+        """Return True if there is a primary, and no problem that stops the heartbeat."""
+        if view.primary is None:
+            return False
         reported = self._ledger.of_kind("open")
-        if channel is None or channel.is_busy or view.primary is None:
-            return False
-        if now < max(self._ready_at, channel.tried_at + times.HEARTBEAT - times.INTERVAL / 2):
-            return False
-        # An overload, or a problem that a deploy or a restart explains, counts only once it is reported.
         for key, problem in view.problems.items():
+            if problem.rule is Rule.HEARTBEAT_FAILS:
+                continue
+            # An overload, or a problem that a deploy or a restart explains, counts only once it is reported.
             is_brief = key in view.planned or problem.rule is Rule.OVERLOADED
-            if problem.rule is not Rule.HEARTBEAT_FAILS and (key in reported or not is_brief):
+            if key in reported or not is_brief:
                 return False
-        # Without Raft, only the primary knows the state of the backup.
-        if channel.failures or (view.primary in view.supervisors and self._rank(HEARTBEAT_CHANNEL, view, now) == 0):
-            channel.is_busy = True
-            channel.tried_at = now
-        return channel.is_busy
+        return True
 
     def finish(self, name: str, error: str) -> None:
         """Record the result of the current attempt. `error` is "" after a success."""
@@ -110,16 +129,25 @@ class Dispatcher:
     def _has_work(self, name: str, news: dict[str, Entry], now: float) -> bool:
         """Return True if a channel has news that are due, or must be tried again."""
         channel = self._channels[name]
-        # A change waits for the report of the failure that has caused it.
-        changes = self._ledger.of_kind("change").values()
-        sent = sum(name not in change.pending and now - change.made_at < times.DAY for change in changes)
-        delay = times.damped(times.PATIENCE + 3 * times.INTERVAL, sent + 1 - _PROMPT_CHANGES)
+        delay = self._change_delay(name, now)
         due = {key: entry for key, entry in news.items() if entry.kind != "change" or now - entry.made_at >= delay}
         if not channel.failures:
             return bool(due)
         # A failing channel is tried again even without news: only a success shows that it works again.
         is_new = any(key not in channel.news or channel.news[key].revision != due[key].revision for key in due)
-        return now - channel.tried_at >= (times.RETRY if is_new else times.retry_pause(channel.failures))
+        pause = times.RETRY if is_new else times.retry_pause(channel.failures)
+        return now - channel.tried_at >= pause
+
+    def _change_delay(self, name: str, now: float) -> float:
+        """Return the age at which a change of the primary is due on this channel.
+
+        A change waits for the report of the failure that has caused it. After several in a day, it waits much longer.
+        """
+        changes = self._ledger.of_kind("change").values()
+        sent_today = [change for change in changes if name not in change.pending and now - change.made_at < times.DAY]
+        number = len(sent_today) + 1  # of the next change
+        delay = times.PATIENCE + _CHECKS_AFTER_CHANGE * times.INTERVAL
+        return times.damped(delay, repetitions=number - _PROMPT_CHANGES)
 
     def _rank(self, channel: str, view: View, now: float) -> int:
         """Return the number of nodes that try before this one. It comes last if it has just started, or has failed."""

@@ -17,6 +17,10 @@ HEARTBEAT = 60.0
 TIMEOUT = 20.0  # for a mail server or a URL
 RETRY = 60.0  # until the first retry, and until the next node sends instead
 _PROMPT_RETRIES = 10  # these take 3 hours
+_LONGEST_PROMPT_PAUSE = 1800.0
+
+_DAMPING = 5.0  # the factor by which each repetition extends a delay
+_MAX_REPETITIONS = 10  # further ones would change nothing, but the power could overflow
 
 
 def retry_pause(failures: int) -> float:
@@ -24,9 +28,11 @@ def retry_pause(failures: int) -> float:
     if failures > _PROMPT_RETRIES:
         # A slow server, or a URL with one bad target of two, delivers each attempt although it counts as failed.
         return LONGEST_DELAY
-    return RETRY * min(2.0 ** (failures - 1), 30)
+    return min(RETRY * 2.0 ** (failures - 1), _LONGEST_PROMPT_PAUSE)
 
 
 def damped(delay: float, repetitions: int) -> float:
-    """Return a longer delay for something that keeps happening."""
-    return min(delay * 5.0 ** min(max(repetitions, 0), 10), max(delay, LONGEST_DELAY))
+    """Return a longer delay for something that keeps happening. It grows up to LONGEST_DELAY."""
+    if repetitions <= 0 or delay >= LONGEST_DELAY:
+        return delay
+    return min(delay * _DAMPING ** min(repetitions, _MAX_REPETITIONS), LONGEST_DELAY)

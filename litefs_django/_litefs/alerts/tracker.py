@@ -12,42 +12,59 @@ from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _DECAY = 0.25  # so a problem adds up if it exists more than a fifth of the time
+_COMPANION_SHARE = 0.25  # of the usual patience, after which a problem joins the report of an older one
 
 
 class Tracker:
-    """Keeps the ledger up to date. It runs on each node, so that a failure of the sender costs no time."""
+    """Keeps the ledger up to date. It runs on each node, so that a failure of the sender costs no time.
+
+    A problem is reported once it has lasted PATIENCE without a break, or LONG_PATIENCE in total. The total covers
+    problems that come and go, and those that a deploy or a restart explains.
+    """
 
     def __init__(self, name: str, channels: Collection[str], ledger: Ledger, now: float) -> None:
         self._name = name
         self._channels = frozenset(channels)
         self._ledger = ledger
-        self._started_at = self._checked_at = now
-        self._since: dict[str, float] = {}  # since when each problem has existed without a break or an explanation
-        self._totals: dict[str, float] = {}  # seconds of each unreported problem, less the decay
-        self._hidden_at: dict[str, float] = {}
+        self._started_at = now
+        self._checked_at = now
+        # Each by the key of the problem.
+        self._since: dict[str, float] = {}  # since when it has existed without a break or an explanation
+        self._totals: dict[str, float] = {}  # its seconds, less the decay; only until it is reported
+        self._hidden_at: dict[str, float] = {}  # the last check that could not tell whether it has ended
 
     def update(self, view: View, now: float) -> None:
         """Merge the other nodes' ledgers, and enter the news of this view.
 
         `now` is a time before the nodes were asked. A later one would refresh `seen_at` with each exchange.
         """
+        self._merge_ledgers(view, now)
+        self._enter_changes(view, now)
+        self._ledger.forget_old(now)
+        # The times come after the merge, so that a problem that another node has reported is not counted again.
+        self._count(view, now)
+        self._record_sightings(view, now)
+        self._open(view, now)
+        self._remind(view, now)
+        # A problem that is too new for a report may be the old one in another form.
+        reported = self._ledger.of_kind("open")
+        if all(key in reported or key in view.delegated for key in view.problems):
+            self._end(now)
+
+    def _merge_ledgers(self, view: View, now: float) -> None:
         for name, status in view.supervisors.items():
             if name != self._name and status.alerts.get("version") == VERSION:
                 self._ledger.merge_json(status.alerts, now)
                 # The nodes' settings may differ, and a channel that is missing from an entry counts as sent.
-                self._channels |= {*status.alerts["channels"]} - {HEARTBEAT_CHANNEL}
+                self._channels |= set(status.alerts["channels"]) - {HEARTBEAT_CHANNEL}
+
+    def _enter_changes(self, view: View, now: float) -> None:
         for name, status in view.supervisors.items():
             for change in status.unplanned_changes:
                 reason = change.reason or "it failed or was unreachable"
                 problem = Problem(f"{name} replaced {change.previous} as the primary ({reason}).", node=name)
-                self._ledger.setdefault(change.id, replace(self._new_entry(problem, now - change.age), kind="change"))
-        self._ledger.forget_old(now)
-        self._count(view, now)
-        self._open(view, now)
-        self._remind(view, now)
-        # A problem that is too new for a report may be the old one in another form.
-        if view.problems.keys() <= {*self._ledger.of_kind("open"), *view.delegated}:
-            self._end(now)
+                entry = replace(self._new_entry(problem, now - change.age), kind="change")
+                self._ledger.setdefault(change.id, entry)
 
     def _new_entry(self, problem: Problem, now: float) -> Entry:
         return Entry(
@@ -64,6 +81,7 @@ class Tracker:
         reported = self._ledger.of_kind("open")
         found = {key for key in view.problems if key not in view.delegated}
         self._since = {key: self._since.get(key, now) for key in found if key not in view.planned}
+        # During a migration, time counts more slowly: the total reaches LONG_PATIENCE only after MIGRATION.
         rate = times.LONG_PATIENCE / times.MIGRATION if view.is_migrating else 1.0
         totals = {}
         for key in found.union(self._totals).difference(reported):
@@ -72,7 +90,10 @@ class Tracker:
             if total > 0:
                 totals[key] = total
         self._totals = totals
-        for key, entry in reported.items():
+
+    def _record_sightings(self, view: View, now: float) -> None:
+        """Postpone the end of each reported problem that still exists, or that may exist unseen."""
+        for key, entry in self._ledger.of_kind("open").items():
             if key in view.problems:
                 self._ledger[key] = replace(entry, seen_at=now)
             elif view.may_hide(entry.problem):
@@ -80,23 +101,26 @@ class Tracker:
 
     def _open(self, view: View, now: float) -> None:
         """Enter the problems that have lasted long enough."""
-
-        def age(key: str) -> float:
-            return max(now - self._since.get(key, now), view.ages.get(key, 0.0))
-
-        def older_than(unbroken: float, total: float) -> list[str]:
-            new = (key for key in view.problems if key in self._totals)
-            return [key for key in new if age(key) >= unbroken or self._totals[key] >= total]
-
-        if not older_than(times.PATIENCE, times.LONG_PATIENCE):
+        if not self._find_lasting(view, now):
             return
         # One event causes several problems, and some of them appear later.
-        for key in older_than(times.PATIENCE / 4, times.LONG_PATIENCE / 4):
+        for key in self._find_lasting(view, now, _COMPANION_SHARE):
             entry = self._new_entry(view.problems[key], now)
             if ended := self._ledger.get(key):
                 returns = ended.returns + 1 if now - ended.made_at < times.DAY else 0
                 entry = replace(entry, serial=ended.serial + 1, returns=returns)
             self._ledger[key] = entry
+
+    def _find_lasting(self, view: View, now: float, share: float = 1.0) -> list[str]:
+        """Return the keys of the unreported problems that have used up this share of the patience."""
+        lasting = []
+        for key in view.problems:
+            if key not in self._totals:
+                continue
+            unbroken = max(now - self._since.get(key, now), view.ages.get(key, 0.0))
+            if unbroken >= share * times.PATIENCE or self._totals[key] >= share * times.LONG_PATIENCE:
+                lasting.append(key)
+        return lasting
 
     def _remind(self, view: View, now: float) -> None:
         """Renew all lasting problems, in one message, once the oldest report is a day old."""
@@ -107,12 +131,15 @@ class Tracker:
 
     def _end(self, now: float) -> None:
         """Enter the end of each problem that no node has seen for a while."""
+        # For each problem that is gone now: the seconds since its end has been due, negative until then.
         overdue = {}
         for key, entry in self._ledger.of_kind("open").items():
-            calm = now - max(entry.seen_at, self._hidden_at.get(key, self._started_at))
+            # The problem may have existed unseen until this node's start.
+            hidden_at = self._hidden_at.get(key, self._started_at)
+            calm = now - max(entry.seen_at, hidden_at)
             if calm > 0:
                 overdue[key] = calm - times.damped(times.CALM, entry.returns)
-        # Wait a little for the other problems of the same event.
+        # The problems of one event end in one message. So an end waits up to CALM for another one that is near.
         is_another_end_near = any(-times.CALM < seconds < 0 for seconds in overdue.values())
         if is_another_end_near and max(overdue.values()) < times.CALM:
             return

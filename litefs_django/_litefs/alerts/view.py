@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from litefs_django._litefs.alerts import times
@@ -54,6 +54,7 @@ class View:
             return True
         rules = _HIDDEN_BY.get(problem.rule, ())
         nodes = {other.node for other in self.problems.values() if other.rule in rules}
+        # A problem of the cluster has the node "". It can hide a problem of any node, and be hidden by one.
         if nodes and (not problem.node or nodes & {"", problem.node}):
             return True
         return self.primary is None or (problem.node or self.primary) in self.unknown
@@ -69,16 +70,13 @@ def make_view(facts: Facts) -> View:
     statuses = facts.supervisors
     primary = next((report.name for report in facts.reports if report.is_primary), None)
     silent = {name for name, status in statuses.items() if status.error}
-    down = silent | {report.name for report in facts.reports if report.info is None}
-    dead = {name for name in down if name in silent or name not in statuses}
+    without_litefs = {report.name for report in facts.reports if report.info is None}
+    # Without Raft, only this node's supervisor is asked, so LiteFS is the only sign of life of the others.
+    dead = silent | (without_litefs - statuses.keys())
     young = {name for name, status in statuses.items() if status.uptime is not None and status.uptime < times.RESTART}
-    busy = young | {name for name, status in statuses.items() if status.stopping}
+    restarting = young | {name for name, status in statuses.items() if status.stopping}
     if primary:
-        # A node copies or restores the databases before it starts the application.
-        for name in facts.answering:
-            supervisor = facts.supervisor(name)
-            if supervisor.uptime and not supervisor.application:
-                busy.add(name)
+        restarting |= _find_copying(facts)
     is_deploying = any(status.held or status.migrating for status in statuses.values())
 
     def is_planned(problem: Problem) -> bool:
@@ -86,13 +84,9 @@ def make_view(facts: Facts) -> View:
             return False
         if is_deploying:
             return True
-        return problem.node in busy if problem.node else bool(busy)
+        return problem.node in restarting if problem.node else bool(restarting)
 
-    problems: dict[str, Problem] = {}
-    for problem in find_problems(facts):
-        key = key_of(problem)
-        first = problems.get(key)
-        problems[key] = replace(first, message=f"{first.message} {problem.message}") if first else problem
+    problems = _join_by_key(find_problems(facts))
     for name in sorted(young):  # a node in a crash loop may be up at each check
         restart = Rule.NODE_DOWN.problem(f"{name}: litefs_run has just started again.", name)
         problems.setdefault(key_of(restart), restart)
@@ -102,9 +96,25 @@ def make_view(facts: Facts) -> View:
         supervisors=statuses,
         planned={key for key, problem in problems.items() if is_planned(problem)},
         delegated=_find_delegated(facts, problems),
-        unknown=down | young,
+        unknown=silent | without_litefs | young,
         ages={} if is_deploying else _find_ages(facts, problems),
     )
+
+
+def _find_copying(facts: Facts) -> set[str]:
+    """Return the nodes that have not started the application yet: they first copy or restore the databases."""
+    supervisors = {name: facts.supervisor(name) for name in facts.answering}
+    return {name for name, status in supervisors.items() if status.uptime and not status.application}
+
+
+def _join_by_key(problems: Iterable[Problem]) -> dict[str, Problem]:
+    """Return one problem for each key, with the messages of all."""
+    joined: dict[str, Problem] = {}
+    for problem in problems:
+        key = key_of(problem)
+        first = joined.get(key)
+        joined[key] = replace(first, message=f"{first.message} {problem.message}") if first else problem
+    return joined
 
 
 def _find_ages(facts: Facts, problems: Mapping[str, Problem]) -> dict[str, float]:
@@ -117,5 +127,6 @@ def _find_delegated(facts: Facts, problems: Mapping[str, Problem]) -> Collection
     this = facts.settings.cluster.this_name
     if facts.settings.has_relay or min(facts.answering, default=this) == this:
         return ()
+    # These problems show in LiteFS's answers alone, which each node gets.
     public = {key_of(problem) for problem in find_problems(replace(facts, supervisors={}))}
     return {key for key, problem in problems.items() if key in public or problem.node not in ("", this)}
