@@ -14,7 +14,11 @@ _SHARED = 'LITEFS["SHARED_DIRECTORIES"]'
 
 
 def as_text(settings: LiteFSSettings) -> dict[str, str]:
-    """Return the values of the settings as text, by their full keys. Secrets and collections are hashed."""
+    """Return the values of the settings as text, by their full keys. Secrets and collections are hashed.
+
+    A supervisor of an older format may have stored the result to compare with. So a newer setting is left out while it
+    has its default, or it would seem to have changed.
+    """
     sections = [
         ("", settings),
         ("", settings.cluster),
@@ -41,10 +45,14 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[str]:
     """Yield the differences between two results of `as_text`, for example `LITEFS["LEASE_TTL"] (3.0, now 5.0)`."""
     for key in sorted(before.keys() | now.keys()):
-        old = before.get(key, _DIGEST)
-        new = now.get(key, _DIGEST)
+        old = before.get(key)
+        new = now.get(key)
         if old != new:
-            yield key if _DIGEST in old + new else f"{key} ({old}, now {new})"
+            yield f"{key} ({old}, now {new})" if _is_readable(old) and _is_readable(new) else key
+
+
+def _is_readable(text: str | None) -> bool:
+    return text is not None and not text.startswith(_DIGEST)
 
 
 def _values(section: Any) -> Iterator[tuple[str, str]]:
@@ -52,7 +60,8 @@ def _values(section: Any) -> Iterator[tuple[str, str]]:
     for field in fields(section):
         if declaration := field.metadata.get("declaration"):
             value = getattr(section, field.name)
-            is_hidden = not field.repr or isinstance(value, (Mapping, tuple)) or "@" in str(value)  # a URL's password
+            may_have_password = "@" in str(value)  # as in a URL
+            is_hidden = not field.repr or isinstance(value, (Mapping, tuple)) or may_have_password
             yield declaration.key or field.name.upper(), _digest(value) if is_hidden else str(value)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from litefs_django._litefs.config.settings import (
     DEFAULT_PRIORITY,
@@ -23,9 +23,9 @@ _WRITE_URL = "Write the base URL of that node's application server, like 'http:/
 def find_conflicts(settings: LiteFSSettings, problems: list[SettingProblem]) -> None:
     """Add each conflict to `problems`, except those between settings that already have a problem."""
     for check, keys in _CHECKS:
-        # A setting is named like LITEFS["KEY"]["INNER_KEY"].
-        invalid = {problem.setting.split('"')[1] for problem in problems if '"' in problem.setting}
-        if not keys & invalid:
+        # The name of a nested setting begins with that of its top key.
+        needed = tuple(_key(key) for key in keys)
+        if not any(problem.setting.startswith(needed) for problem in problems):
             problems += check(settings)
 
 
@@ -68,11 +68,11 @@ def _check_names(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     used: dict[tuple[str, int], str] = {}
     for node in settings.cluster.nodes:
-        ports = [("HTTP_PORT", node.http_port)]
-        if settings.has_relay:
-            ports = [("RELAY_PORT", node.relay_port)]
-        if node.url is not None and endpoint(node.url)[0] == node.address.lower():
-            ports.append(("URL", endpoint(node.url)[1]))
+        ports = [("RELAY_PORT", node.relay_port)] if settings.has_relay else [("HTTP_PORT", node.http_port)]
+        if node.url is not None:
+            url_host, url_port = endpoint(node.url)
+            if url_host == node.address.lower():
+                ports.append(("URL", url_port))
         for key, port in ports:
             path = _key("NODES", node.name, key)
             first = used.setdefault((node.address.lower(), port), path)
@@ -190,7 +190,11 @@ def _check_shared_paths(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _node_paths(settings: LiteFSSettings) -> dict[str, Path]:
-    return {_key(name.upper()): getattr(settings, name) for name in ("mount_path", "data_path", "run_path")}
+    return {
+        _key("MOUNT_PATH"): settings.mount_path,
+        _key("DATA_PATH"): settings.data_path,
+        _key("RUN_PATH"): settings.run_path,
+    }
 
 
 def _check_overlap(setting: str, path: Path, taken: Mapping[str, Path]) -> Iterator[SettingProblem]:
@@ -220,15 +224,20 @@ def _check_drain_time(settings: LiteFSSettings) -> Iterator[SettingProblem]:
         yield SettingProblem("E006", _key("DRAIN_TIME"), message, hint)
 
 
-def _set_by(setting: str) -> tuple[str, str]:
-    return "is set by litefs_django.", f"Set {setting} instead."
+class _Rejection(NamedTuple):
+    message: str
+    hint: str
 
 
-# Keys of LITEFS_YML that would lose data or stop replication, with message and hint. LiteFS itself checks all others
-# when it starts. Source: LiteFS v0.5.14, cmd/litefs/config.go and mount_linux.go.
+def _set_by(setting: str) -> _Rejection:
+    return _Rejection("is set by litefs_django.", f"Set {setting} instead.")
+
+
+# Keys of LITEFS_YML that would lose data or stop replication. A dict stands for a section that litefs_django writes.
+# LiteFS itself checks all other keys when it starts. Source: LiteFS v0.5.14, cmd/litefs/config.go and mount_linux.go.
 REJECTED: Mapping[str, Any] = {
-    "exec": ("would start a second application.", "Run `manage.py litefs_run -- COMMAND`."),
-    "exit-on-error": ("would keep a failed LiteFS running without a mount.", "Remove it."),
+    "exec": _Rejection("would start a second application.", "Run `manage.py litefs_run -- COMMAND`."),
+    "exit-on-error": _Rejection("would keep a failed LiteFS running without a mount.", "Remove it."),
     "data": {"dir": _set_by('LITEFS["DATA_PATH"]'), "retention": _set_by('LITEFS["RETENTION"]')},
     "fuse": {"dir": _set_by('LITEFS["MOUNT_PATH"]'), "allow-other": _set_by('LITEFS["ALLOW_OTHER"]')},
     "http": {},
@@ -237,7 +246,7 @@ REJECTED: Mapping[str, Any] = {
         "hostname": _set_by('LITEFS["NODE"]'),
         "advertise-url": _set_by('"ADDRESS" and "HTTP_PORT" in LITEFS["NODES"]'),
         # LiteFS changes the primary in the middle of commits.
-        "promote": ("would lose acknowledged writes.", "Remove it, and use `manage.py litefs_promote`."),
+        "promote": _Rejection("would lose acknowledged writes.", "Remove it, and use `manage.py litefs_promote`."),
         "consul": {
             "url": _set_by('LITEFS["CONSUL"]["URL"]'),
             "key": _set_by('LITEFS["CONSUL"]["KEY"]'),
@@ -245,7 +254,7 @@ REJECTED: Mapping[str, Any] = {
         },
     },
     # store.go, streamBackup: "The backup service is the data authority".
-    "backup": (
+    "backup": _Rejection(
         "would lose acknowledged writes: LiteFS replaces the live database with the backup if they differ.",
         'Remove it. For backups, set LITEFS["BACKUP"].',
     ),
@@ -286,8 +295,8 @@ def _check_yml(value: object, rejected: Mapping[str, Any] | None, *path: object)
     if isinstance(value, Mapping):
         for key, item in value.items():
             entry = (rejected or {}).get(key)
-            if isinstance(entry, tuple):
-                yield _yml_problem((*path, key), *entry)
+            if isinstance(entry, _Rejection):
+                yield _yml_problem((*path, key), entry.message, entry.hint)
             else:
                 yield from _check_yml(item, entry, *path, key)
     elif rejected is not None:
@@ -303,7 +312,8 @@ def _yml_problem(path: tuple[object, ...], message: str, hint: str) -> SettingPr
 
 
 Check = Callable[[LiteFSSettings], Iterator[SettingProblem]]
-# Each check, and the keys that it needs to be valid.
+# Each check, and the keys that it needs to be valid. The order matters: a conflict in a key skips the later checks
+# that need that key.
 _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_litefs_yml, {"LITEFS_YML"}),
     (_check_names, {"NODES", "NODE", "PRIMARY"}),

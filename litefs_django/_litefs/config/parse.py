@@ -40,12 +40,15 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
     litefs = _Section("LITEFS", raw, problems)
     cluster = litefs.read(ClusterConfig, {"this_name": socket.gethostname()})
     nodes = _read_nodes(litefs, cluster["this_name"])
+    # None stands for a default that depends on other settings, and is filled in below.
     found = litefs.read(LiteFSSettings, {"run_path": None, "synchronous_mode": None, "litefs_yml": {}})
     consul = _read_section(litefs, "CONSUL", ConsulConfig, '{"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}')
     metrics = _read_section(litefs, "METRICS", MetricsConfig, '{"ADDRESSES": ["10.0.0.9"]}')
     alerts = _read_section(litefs, "ALERTS", AlertsConfig, '{"MAIL_ADMINS": True}')
+    # Only now are all keys known: a section collects those that were read from it.
     litefs.reject_unknown_keys()
     if found["run_path"] is None:
+        # Each node on a machine has its own MOUNT_PATH, and so gets its own RUN_PATH.
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
         found["run_path"] = Path("/run/litefs_django") / digest
     settings = LiteFSSettings(
@@ -68,6 +71,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
 
 
 def _read_nodes(litefs: _Section, this_name: str) -> tuple[Node, ...]:
+    # The ports at the top of LITEFS are the defaults for each node.
     ports = litefs.read(Node, only=_PORTS)
     only_this = {this_name: {"ADDRESS": "127.0.0.1"}}
     nodes: list[Node] = []
@@ -166,15 +170,7 @@ class _Section:
             return read(value)
         except (TypeError, ValueError) as error:
             code = "E003" if isinstance(error, TypeError) else "E004"
-            # Collections may contain secrets, and URLs passwords.
-            is_secret = read is validators.secrets or path in _SECRET_URLS
-            is_shown = value is None or not (is_secret or isinstance(value, (Mapping, list, tuple, set)))
-            if not is_shown:
-                shown = "The value"
-            elif isinstance(value, str):
-                shown = repr(validators.redacted(value))
-            else:
-                shown = repr(value)
+            shown = _as_shown(value, is_secret=read is validators.secrets or path in _SECRET_URLS)
             hint = f"Write {example}."
             if value is None:
                 hint += f" os.environ.get() returns None for a variable that is not set. {DEVELOPMENT_HINT}"
@@ -189,3 +185,12 @@ class _Section:
                 if key == "PRIORITY":
                     hint = 'Set it for a node in LITEFS["NODES"].'
                 self.problems.append(SettingProblem("E002", f'{self.path}["{key}"]', "is not a known key.", hint))
+
+
+def _as_shown(value: object, *, is_secret: bool) -> str:
+    """Return an invalid value for its message. Collections may contain secrets, and URLs passwords."""
+    if value is None:
+        return "None"
+    if is_secret or isinstance(value, (Mapping, list, tuple, set)):
+        return "The value"
+    return repr(validators.redacted(value) if isinstance(value, str) else value)

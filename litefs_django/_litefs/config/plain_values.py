@@ -26,7 +26,7 @@ def as_plain(value: Any, depth: int = 0) -> Any:
 
 
 def find_texts(place: str, plain: object) -> Iterator[tuple[str, str]]:
-    """Yield item string in a result of `as_plain`, after its place, like HUEY["filename"]."""
+    """Yield each string in a result of `as_plain`, after its place, like HUEY["filename"]."""
     if isinstance(plain, str):
         yield place, plain
     elif isinstance(plain, dict | list):

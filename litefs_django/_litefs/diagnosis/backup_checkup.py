@@ -21,7 +21,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.health.deploy_commands import DEPLOY, with_command
-from litefs_django._litefs.health.storage_errors import DELETION_HINT, ENVIRONMENT_FIXES, explain
+from litefs_django._litefs.health.storage_errors import DELETION_HINT, ENVIRONMENT_FIXES, Explanation, explain
 from litefs_django._litefs.system.threads import run_in_thread
 
 _TIMEOUT = 10.0  # seconds for one step
@@ -42,23 +42,29 @@ def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Findi
         directory = Path(urlsplit(url).path)
         if not directory.is_dir():
             return [_missing_directory(name, directory)]
+    # The test files go beside the backups, as if they belonged to a further database.
     test_url = database_url(url, f"litefs_check-{settings.cluster.this_name}")
     found = list(_check_endpoint(url, name))
     try:
         storage = run_in_thread(lambda: BackupStore(test_url).storage).result(_TIMEOUT)
         found += _check_access(storage, name, deletes=settings.backup_keep != math.inf)
         if not any(finding.level == "error" for finding in found):
-            for database in settings.databases:
-                if directory is None or (directory / database.name).is_dir():
-                    store = BackupStore(database_url(url, database.name), mkdir=False)
-                    found += _check_owner(store, name, cluster_id)
+            for store in _existing_stores(url, directory, settings):
+                found += _check_owner(store, name, cluster_id)
     except TimeoutError:
         return [*found, Finding("error", _SUBJECT, f"{name} did not respond within {_TIMEOUT:g} s.", _HINT)]
     except (BackupError, OSError) as error:
-        found.append(Finding("error", _SUBJECT, f"{name}: {explain(str(error))[0]}.", _HINT))
+        found.append(Finding("error", _SUBJECT, f"{name}: {explain(str(error)).reason}.", _HINT))
     if directory is not None:
         shutil.rmtree(urlsplit(test_url).path, ignore_errors=True)
     return found or [Finding("ok", _SUBJECT, f"{redacted(url)} can be read and written")]
+
+
+def _existing_stores(url: str, directory: Path | None, settings: LiteFSSettings) -> Iterator[BackupStore]:
+    """Yield the store of each database. In a local `directory`, skip those that have no backup yet."""
+    for database in settings.databases:
+        if directory is None or (directory / database.name).is_dir():
+            yield BackupStore(database_url(url, database.name), mkdir=False)
 
 
 def _check_endpoint(url: str, name: str) -> Iterator[Finding]:
@@ -88,6 +94,7 @@ def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Fin
 
     steps: dict[str, Callable[[], object]] = {
         "list files": lambda: storage.files("files"),
+        # Another content than in the next step, so that reading shows whether the file was replaced.
         "write files": lambda: write(_CONTENT[:10]),
         "replace files": overwrite,
         "read files": lambda: _read(storage),
@@ -102,17 +109,17 @@ def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Fin
             return
     failure = _try(lambda: storage.delete([_SMALL, _LARGE]))
     if failure and deletes:
-        yield Finding("warning", _SUBJECT, f"{name}: cannot delete files: {failure[0]}.", DELETION_HINT)
+        yield Finding("warning", _SUBJECT, f"{name}: cannot delete files: {failure.reason}.", DELETION_HINT)
 
 
 def _read(storage: Storage) -> None:
     if (storage.read(_SMALL), storage.read(_SMALL, 2, 6)) != (_CONTENT, _CONTENT[2:6]):
         raise BackupError("the storage returns other content than was written")
-    if (_SMALL, len(_CONTENT)) not in [file[:2] for file in storage.files("files")]:
+    if (_SMALL, len(_CONTENT)) not in [(file.path, file.size) for file in storage.files("files")]:
         raise BackupError("a new file is missing in the listing")
 
 
-def _try(step: Callable[[], object]) -> tuple[str, str] | None:
+def _try(step: Callable[[], object]) -> Explanation | None:
     """Return the reason and the fix if the step fails."""
     try:
         run_in_thread(step).result(_TIMEOUT)

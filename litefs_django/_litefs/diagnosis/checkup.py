@@ -67,15 +67,7 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         facts = gather_facts(settings)
     state = LocalState(generation, mount, listener.result(), unresponsive_pid)
     facts = replace(facts, reports=[_without_foreign_litefs(report, settings, state) for report in facts.reports])
-    if not settings.has_relay:  # with Raft, litefs_run chooses a free HTTP port
-        yield from check_http_port(settings, state)
-    elif unresponsive_pid is None:
-        yield check_relay_port(settings, is_supervised=generation is not None)
-    yield check_supervisor(settings, state)
-    if generation is not None:
-        yield from check_changed_settings(settings)
-    if not cluster.this_node.is_witness and unresponsive_pid is None:
-        yield from check_mount(settings, state)
+    yield from _check_machine(settings, state)
     if not state.is_running:
         problem = joining.result()
         if problem:
@@ -89,7 +81,23 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         yield from check_backup(settings, _cluster_id(settings.data_path, facts.reports))
 
 
+def _check_machine(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding]:
+    """Check the ports, the supervisor and the mount. Skip what a supervisor that does not respond would explain."""
+    is_supervised = state.generation is not None
+    is_unresponsive = state.unresponsive_pid is not None
+    if not settings.has_relay:  # with Raft, litefs_run chooses a free HTTP port
+        yield from check_http_port(settings, state)
+    elif not is_unresponsive:
+        yield check_relay_port(settings, is_supervised=is_supervised)
+    yield check_supervisor(settings, state)
+    if is_supervised:
+        yield from check_changed_settings(settings)
+    if not settings.cluster.this_node.is_witness and not is_unresponsive:
+        yield from check_mount(settings, state)
+
+
 def _check_own_litefs(settings: LiteFSSettings) -> Iterator[Finding]:
+    """Check a site's own LiteFS. Unlike in `_as_finding`, each problem that visitors notice is an error."""
     facts = gather_facts(settings)
     problems = find_problems(facts)
     for problem in problems:
@@ -160,6 +168,7 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
     else:
         has_primary = any(report.is_primary for report in facts.reports)
         is_expected = rule in _STOPPED and not state.is_running and not has_primary
+    # A rule without a subject gets a line that is named after the node.
     if rule.subject:
         subject = rule.subject
         message = problem.message
@@ -193,35 +202,39 @@ def _check_urls(settings: LiteFSSettings, running: Sequence[str]) -> Iterator[Fi
     if settings.forwarding != "forward" or settings.cluster.this_node.is_witness:
         return
     urls = {node.name: node.url for node in settings.cluster.nodes if node.url and node.name in running}
-
-    def connect(name: str) -> str:
-        try:
-            socket.create_connection(endpoint(urls[name]), _CONNECT_TIMEOUT).close()
-        except OSError as error:
-            return error.strerror or str(error)
-        return ""
-
-    problems = call_for_each(urls, connect, _CONNECT_TIMEOUT)
+    errors = call_for_each(urls, lambda name: _find_connection_error(urls[name]), _CONNECT_TIMEOUT)
+    reached = []
     for name, url in urls.items():
-        if problem := problems.get(name, f"no answer within {_CONNECT_TIMEOUT:g} s"):
+        problem = errors.get(name, f"no answer within {_CONNECT_TIMEOUT:g} s")
+        if problem is None:
+            reached.append(name)
+        else:
             message = (
                 f'LITEFS["NODES"]["{name}"]["URL"]: cannot connect to {redacted(url)} ({problem}). '
                 "Requests cannot be forwarded to this node."
             )
             hint = "Check that the application server is running there and that this machine can reach it."
             yield Finding("warning", "forwarding", message, hint)
-    reached = [name for name in urls if problems.get(name) == ""]
     identity = https_identity(settings)
     findings = call_for_each(reached, lambda name: _check_server(name, urls[name], identity), _CONNECT_TIMEOUT)
     yield from filter(None, findings.values())
+
+
+def _find_connection_error(url: str) -> str | None:
+    try:
+        socket.create_connection(endpoint(url), _CONNECT_TIMEOUT).close()
+    except OSError as error:
+        return error.strerror or str(error)
+    return None
 
 
 def _check_server(name: str, url: str, identity: Identity | None) -> Finding | None:
     """Return a finding if the server at a node's URL has no health check, or is another node's."""
     try:
         with health_check(url, "liveness", _CONNECT_TIMEOUT, identity) as response:
-            found = "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
+            found = None if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
     except (OSError, HTTPException, ValueError, LookupError, TypeError):
+        # Such an answer shows neither which node this is, nor that the middleware is missing.
         return None
     if not found:
         message = (

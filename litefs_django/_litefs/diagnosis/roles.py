@@ -43,24 +43,32 @@ def _of_primary(name: str, layout: Layout, supervisor: SupervisorStatus) -> Role
 
 def _of_replica(name: str, primary: str, layout: Layout, record: InSync) -> RoleReason:
     """Return why a replica is a standby, or why it is not."""
-
-    def compare(one: str, other: str) -> RoleReason | None:
-        """Return why `one` would be the worse standby."""
-        if layout.priority(one) != layout.priority(other):
-            return RoleReason.LOW_PRIORITY if layout.priority(one) < layout.priority(other) else None
-        is_farther = is_clearly_less(layout.distance(primary, other), layout.distance(primary, one))
-        return RoleReason.FARTHER if is_farther else None
-
     if name in record.receivers:
-        others = [other for other in layout.candidates if other != primary and other not in record.receivers]
-        if any(compare(name, other) for other in others):
-            return RoleReason.STANDS_IN
-        is_by_priority = any(compare(other, name) is RoleReason.LOW_PRIORITY for other in others)
-        return RoleReason.HIGH_PRIORITY if is_by_priority else RoleReason.NONE_NEARER
+        return _of_standby(name, primary, layout, record)
     if not layout.priority(name):
         return RoleReason.ONLY_READS
     if name not in layout.candidates or name in record.out_of_sync_since:
         return RoleReason.NOT_READY
     if layout.prefers(name, primary):
         return RoleReason.NEXT_PRIMARY
-    return next(filter(None, (compare(name, standby) for standby in record.receivers)), RoleReason.NOT_NEEDED)
+    for standby in record.receivers:
+        if reason := _why_worse(name, standby, primary, layout):
+            return reason
+    return RoleReason.NOT_NEEDED
+
+
+def _of_standby(name: str, primary: str, layout: Layout, record: InSync) -> RoleReason:
+    others = [other for other in layout.candidates if other != primary and other not in record.receivers]
+    if any(_why_worse(name, other, primary, layout) for other in others):
+        return RoleReason.STANDS_IN
+    if any(layout.priority(other) < layout.priority(name) for other in others):
+        return RoleReason.HIGH_PRIORITY
+    return RoleReason.NONE_NEARER
+
+
+def _why_worse(one: str, other: str, primary: str, layout: Layout) -> RoleReason | None:
+    """Return why `one` would be a worse standby than `other`; None if it would not."""
+    if layout.priority(one) != layout.priority(other):
+        return RoleReason.LOW_PRIORITY if layout.priority(one) < layout.priority(other) else None
+    is_farther = is_clearly_less(layout.distance(primary, other), layout.distance(primary, one))
+    return RoleReason.FARTHER if is_farther else None

@@ -5,6 +5,8 @@ The library raises the same exception for most of them. Its text contains the id
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from litefs_django._litefs.backup.status_file import NOT_DELETED
 
 # A status page has room for this many characters of an unknown error.
@@ -49,10 +51,15 @@ _KNOWN = {
 }
 
 
-def explain(error: str) -> tuple[str, str]:
+class Explanation(NamedTuple):
+    reason: str
+    fix: str
+
+
+def explain(error: str) -> Explanation:
     """Return the reason for an error of the storage, and its fix; for an unknown one its text, and ""."""
-    for name, explanation in _KNOWN.items():  # the first is the most specific
+    for name, (reason, fix) in _KNOWN.items():  # the first is the most specific
         if name in error:
-            return explanation
+            return Explanation(reason, fix)
     text = " ".join(error.partition("\n\nDebug source")[0].split())
-    return text[:_MAX_LENGTH].rstrip("."), ""
+    return Explanation(text[:_MAX_LENGTH].rstrip("."), "")

@@ -66,24 +66,18 @@ def prepare(
     litefs = _find_litefs(settings, [application, *on_primary])
     mount_path = real_mount_path(settings.mount_path)
     search_path = os.environ.get("PATH", os.defpath)
+    # Nothing is written before these locks are held: the files could belong to a node that is running.
     directory_locks = _lock_directories(settings)
     if shutil.which("fusermount3") is None:
         search_path = f"{_install_helper(settings)}:{search_path}"
+    # This one comes after the helper, because it may have to unmount a dead LiteFS.
     directory_locks += (lock_mount_path(mount_path, search_path),)
     directories = prepare_shared_directories(settings)
     wait_for_address(settings, report)
     check_joining(settings)
     check_litefs_port(settings)
 
-    litefs_config = ConfigGenerator(settings)
-    lease = None
-    if settings.has_lease_process:
-        litefs_config = ConfigGenerator(settings, loopback.choose_address())
-        lease = _prepare_lease(settings, litefs_config.local_url, is_bootstrap=is_bootstrap)
-    litefs_config.write(settings.run_path / LITEFS_CONFIG)
-    litefs_config.write_for_replica(settings.run_path / _REPLICA_CONFIG)
-    if lease is None:
-        (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
+    litefs_url, lease = _prepare_litefs(settings, is_bootstrap=is_bootstrap)
     create_application_files(settings)
     health_settings.write(settings)
     watch_config.write_config(settings, alert)
@@ -92,7 +86,7 @@ def prepare(
     config = replace(
         config,
         mount_path=mount_path,
-        urls={**config.urls, config.name: litefs_config.local_url},
+        urls={**config.urls, config.name: litefs_url},
         consul=settings.consul,
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
         witnesses={node.name: node.relay_url for node in settings.cluster.nodes if node.is_witness},
@@ -100,11 +94,11 @@ def prepare(
         databases=tuple(database.name for database in settings.all_databases),
         directories=directories,
         directory_settings=directory_settings,
-        litefs=(str(litefs), "mount", "-config", str(settings.run_path / LITEFS_CONFIG), "-no-expand-env"),
-        litefs_as_replica=(str(litefs), "mount", "-config", str(settings.run_path / _REPLICA_CONFIG), "-no-expand-env"),
+        litefs=_mount_command(litefs, settings.run_path / LITEFS_CONFIG),
+        litefs_as_replica=_mount_command(litefs, settings.run_path / _REPLICA_CONFIG),
         search_path=search_path,
         application=application,
-        backup=_prepare_backup(config, settings, litefs_config.local_url),
+        backup=_prepare_backup(config, settings, litefs_url),
         on_primary=tuple(on_primary),
         restore=restore,
         migrate=migrate,
@@ -165,6 +159,25 @@ def _write(config: SupervisorConfig) -> Path:
     config.write(path)
     config.set_inheritable(True)
     return path
+
+
+def _prepare_litefs(settings: LiteFSSettings, *, is_bootstrap: bool) -> tuple[str, LeaseCommand | None]:
+    """Write LiteFS's configuration. Return the local URL of its API, and with Raft the lease process."""
+    if settings.has_lease_process:
+        generator = ConfigGenerator(settings, loopback.choose_address())
+        lease = _prepare_lease(settings, generator.local_url, is_bootstrap=is_bootstrap)
+    else:
+        generator = ConfigGenerator(settings)
+        lease = None
+    generator.write(settings.run_path / LITEFS_CONFIG)
+    generator.write_for_replica(settings.run_path / _REPLICA_CONFIG)
+    if lease is None:
+        (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
+    return generator.local_url, lease
+
+
+def _mount_command(litefs: Path, config: Path) -> Command:
+    return (str(litefs), "mount", "-config", str(config), "-no-expand-env")
 
 
 def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_bootstrap: bool) -> LeaseCommand:
@@ -258,21 +271,21 @@ def become_supervisor(config: Path, *, is_verbose: bool) -> NoReturn:
 
 def _find_litefs(settings: LiteFSSettings, commands: Sequence[Command]) -> Path:
     """Return the verified binary. Raise SupervisorError with everything that is missing on this machine."""
-    missing = [_missing_command(argv[0]) for argv in commands if shutil.which(argv[0]) is None]
+    lines = [_missing_command(argv[0]) for argv in commands if shutil.which(argv[0]) is None]
     problems = [
         f"{requirement.missing} is missing. Run: {requirement.command}"
         for requirement in missing_requirements(os.geteuid() == 0, settings.allow_other)
     ]
-    litefs = Path()
     try:
         litefs = binary.find(settings.binary)
         binary.verify(litefs)
     except LiteFSError as error:
         problems.append(str(error))
     if problems:
-        missing += ["LiteFS cannot run here:", *(f"- {problem}" for problem in problems)]
-    if missing:
-        raise SupervisorError("\n".join(missing))
+        lines.append("LiteFS cannot run here:")
+        lines += [f"- {problem}" for problem in problems]
+    if lines:
+        raise SupervisorError("\n".join(lines))
     return litefs
 
 
