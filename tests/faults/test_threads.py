@@ -33,6 +33,7 @@ LOOPS = {
 }
 TASKS = {
     "Candidacy._announce",
+    "Following.activate",
     "InSyncTracker.keep_storing",
     "InSyncTracker.run",
     "LeaseService._propose_renewal",
@@ -41,7 +42,6 @@ TASKS = {
     "Relay._accept",
     "Standby.run",
     "UnreplicatedSaver._follow",
-    "_Services._activate_saver",
     "serve_http",
 }
 

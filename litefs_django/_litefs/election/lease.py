@@ -72,10 +72,11 @@ class LeaseService:
     member: LocalMember
     candidacy: Candidacy
     read_last: Callable[[], Positions]  # at which LiteFS has stopped. Blocks, and may raise OSError.
-    read_confirmed: Callable[[], Positions | None]  # by all standbys; None without SYNCHRONOUS_MODE
     store_start: Callable[[int, Positions], None]  # gets State.grants and this node's positions. Blocks like read_last.
     publish_deadline: Callable[[float], None]  # called before LiteFS gets the lease, and with 0.0 once it is lost
     cut_replication: Callable[[str], None]  # called with the last holder when the holder changes
+    read_confirmed: Callable[[], Positions | None] = lambda: None  # by all standbys; None without SYNCHRONOUS_MODE
+    on_grant: Callable[[int], None] = lambda grant: None  # gets this node's grant, or 0, before each `publish_deadline`
 
     def __post_init__(self) -> None:
         self._local_lease: LocalLease | None = None
@@ -106,17 +107,23 @@ class LeaseService:
             self._holder = holder
         if self._local_lease is not None and self.local_lease is None:
             self._local_lease = None
-            self.publish_deadline(0.0)
+            self._publish(0.0)
         if lease is None:
             return
         if lease.node != self.member.name:
             # Until the state is current, the deadline of the previous lease process may still be valid.
             if self._has_caught_up:
-                self.publish_deadline(0.0)
+                self._publish(0.0)
         elif lease.session in self._ended and self._local_lease is None:
             # The acquire was committed after LiteFS had been refused. (A lease that LiteFS has held is released by
             # LiteFS itself, which may acknowledge writes until then.)
             self._tasks.start(self._propose_release(lease))
+
+    def _publish(self, deadline: float) -> None:
+        # The deadline lets commits run. So Standby must know the grant first, or they would use the last one's TXIDs.
+        lease = self.local_lease
+        self.on_grant(lease.grant if lease else 0)
+        self.publish_deadline(deadline)
 
     async def wait_until_current(self) -> None:
         """Return once the state is current: a new process first applies all past grants."""
@@ -253,7 +260,7 @@ class LeaseService:
         # The lease may have ended since it was confirmed. `on_change` has then cleared the deadline already.
         if self.local_lease is not None:
             self.member.own_deadline = local_lease.deadline
-            self.publish_deadline(local_lease.deadline)
+            self._publish(local_lease.deadline)
 
     async def renew(self, session: str) -> Outcome:
         """Renew the lease, unless it is lost."""

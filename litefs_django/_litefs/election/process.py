@@ -6,39 +6,38 @@ import asyncio
 import logging
 import signal
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
 from litefs_django._litefs.config.settings import SynchronousMode
-from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
+from litefs_django._litefs.election.following import Following
+from litefs_django._litefs.election.heartbeat import Heartbeat
 from litefs_django._litefs.election.http_server import serve_http
 from litefs_django._litefs.election.lease import LeaseService
+from litefs_django._litefs.election.lock_need import LockNeed
 from litefs_django._litefs.election.pause_guard import PauseGuard
 from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
-from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
+from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.control import NAME as CONTROL
 from litefs_django._litefs.peers.identity import LAST_TRANSACTIONS, TUNNEL
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.raft.in_sync_tracker import InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.proposals import hand_over_leadership
-from litefs_django._litefs.raft.rules.layout import FAR
-from litefs_django._litefs.raft.rules.timing import VoteReason
 from litefs_django._litefs.replication import last_transactions
 from litefs_django._litefs.replication.events import OwnEvents
-from litefs_django._litefs.replication.lock_watch import LockWatch, Need
+from litefs_django._litefs.replication.far_nodes import FarNodes
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions, Source
 from litefs_django._litefs.replication.relay import Relay
-from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
-from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
+from litefs_django._litefs.replication.tunnel import serve_tunnel
+from litefs_django._litefs.replication.unreplicated_saver import OWN_START
 from litefs_django._litefs.synchronous.confirmations import Confirmations
 from litefs_django._litefs.synchronous.receipts import MESSAGE, ReceiptSender
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
@@ -46,9 +45,9 @@ from litefs_django._litefs.synchronous.replay import replay
 from litefs_django._litefs.synchronous.safekeeping import Safekeeper
 from litefs_django._litefs.synchronous.spool import Spool
 from litefs_django._litefs.synchronous.standby import Standby
-from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
+from litefs_django._litefs.system.async_tasks import BackgroundTasks, call_in_loop, on_task_error
 from litefs_django._litefs.system.log_format import LevelFormatter
-from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, NodeFileLeaseWriter
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter
 from litefs_django._litefs.system.priority import add_niceness
 from litefs_django._litefs.system.readers_file import ReadersFile
 
@@ -56,10 +55,6 @@ logger = logging.getLogger(__name__)
 
 # Exit status after a failure that a restart may repair.
 EXIT_RESTART = 3
-# Seconds for this node's LiteFS to return its positions, without which it cannot become the primary. It may be busy.
-_POSITIONS_TIMEOUT = 0.3
-# Open connections to a far primary, for that many forwarded requests at the same time.
-_SPARES_TO_PRIMARY = 6
 # Renewals must not wait for a busy application (DESIGN.md, "A busy machine").
 _NICENESS = -10
 # Each DNS lookup that hangs occupies a thread, and a new primary needs one within half a second.
@@ -76,7 +71,7 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
         logger.info("Running at normal CPU priority. A higher one needs CAP_SYS_NICE, or LimitNICE=-10 in systemd.")
 
     async def run_services() -> int:
-        return await _Services(config, options, synchronous_mode).run()
+        return await _create_services(config, options, synchronous_mode).run()
 
     try:
         return asyncio.run(run_services())
@@ -85,169 +80,227 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
         return 1
 
 
+@dataclass(frozen=True, kw_only=True)
+class _LiteFSParts:
+    """The parts that watch this node's LiteFS, and confirm the transactions that it receives. A witness has none."""
+
+    receipts: ReceiptSender
+    events: OwnEvents
+    lock_need: LockNeed
+
+
+def _create_services(config: LeaseProcessConfig, options: LeaseProcessOptions, mode: SynchronousMode) -> _Services:
+    """Create each part from earlier ones. `_Services._connect` adds the calls in the other direction."""
+    ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    node_file = NodeFileLeaseWriter(config.run_path)
+    member = LocalMember(
+        config.name,
+        config.nodes,
+        ttl=config.ttl,
+        directory=config.directory,
+        is_bootstrap=config.is_bootstrap,
+        is_synchronous=bool(mode),
+        priority=options.priority,
+    )
+    following = Following(config, member, node_file)
+    spool = Spool(config.directory)
+    parts = _create_litefs_parts(config, options, member, node_file, following, spool)
+    receipts = parts.receipts if parts else None
+    relay = _create_relay(config, options, member, following, receipts)
+    far_nodes = FarNodes(config.name, relay.spares, config.run_path)
+    lease = _create_lease(config, member, node_file, following, spool, receipts, relay)
+    api = ConsulApi(
+        member, lease.candidacy, lease, key=config.key, relays=relay.addresses, may_follow=following.try_to_follow
+    )
+    in_sync = _create_in_sync_tracker(config, following, lease)
+    standby = _create_standby(config, mode, following, lease, in_sync) if parts else None
+    pause_guard = PauseGuard(member, lease)
+    return _Services(
+        listener=config.listener,
+        ended=ended,
+        member=member,
+        following=following,
+        litefs_parts=parts,
+        relay=relay,
+        far_nodes=far_nodes,
+        lease=lease,
+        api=api,
+        in_sync=in_sync,
+        standby=standby,
+        pause_guard=pause_guard,
+        heartbeat=Heartbeat(node_file, member, pause_guard, has_ended=ended.done),
+    )
+
+
+def _create_litefs_parts(
+    config: LeaseProcessConfig,
+    options: LeaseProcessOptions,
+    member: LocalMember,
+    node_file: NodeFileLeaseWriter,
+    following: Following,
+    spool: Spool,
+) -> _LiteFSParts | None:
+    litefs = following.litefs
+    if litefs is None:
+        return None
+    incoming = PendingTransactions(node_file.set_waiting_since, Source.RELAY)
+    keeper = Safekeeper(spool, following.read_positions, incoming.has_applied, following.saver.followed_grant)
+    receipts = ReceiptSender(member, incoming, keeper)
+    return _LiteFSParts(
+        receipts=receipts,
+        events=OwnEvents(incoming, litefs.base_url, litefs.positions),
+        lock_need=LockNeed(member, receipts, litefs, config.run_path, priority=options.priority),
+    )
+
+
+def _create_relay(
+    config: LeaseProcessConfig,
+    options: LeaseProcessOptions,
+    member: LocalMember,
+    following: Following,
+    receipts: ReceiptSender | None,
+) -> Relay:
+    litefs = urlsplit(config.litefs_url or "")
+    return Relay(
+        config.identity,
+        config.nodes,
+        litefs=(litefs.hostname or "", litefs.port or 0),
+        control=config.run_path / CONTROL,
+        holds=following.try_to_replicate_from,
+        serve_raft=member.connections.serve,
+        services={
+            TUNNEL: partial(serve_tunnel, options.application, options.https_identity),
+            LAST_TRANSACTIONS: partial(
+                last_transactions.serve, config.data_path, lambda: following.history, following.saver.last_followed
+            ),
+        },
+        observe=receipts.observe_connection if receipts else None,
+    )
+
+
+def _create_lease(
+    config: LeaseProcessConfig,
+    member: LocalMember,
+    node_file: NodeFileLeaseWriter,
+    following: Following,
+    spool: Spool,
+    receipts: ReceiptSender | None,
+    relay: Relay,
+) -> LeaseService:
+    litefs_url = config.litefs_url or ""
+    readers_file = ReadersFile(config.run_path)
+    connect = partial(relay.spares.take, protocol=LAST_TRANSACTIONS)
+    candidacy = Candidacy(
+        member,
+        read_positions=following.read_positions,
+        is_incomplete=following.is_incomplete,
+        is_stopping=node_file.is_stopping,
+        receipts=receipts,
+        replay=partial(replay, spool, litefs_url, readers_file),
+        fetch=partial(last_transactions.fetch, connect, litefs_url, readers_file, following.saver.last_followed),
+    )
+    return LeaseService(
+        member,
+        candidacy,
+        read_last=partial(last_positions, config.data_path),
+        store_start=following.saver.store_own_start,
+        publish_deadline=node_file.set_deadline,
+        cut_replication=relay.cut,
+    )
+
+
+def _create_in_sync_tracker(config: LeaseProcessConfig, following: Following, lease: LeaseService) -> InSyncTracker:
+    return InSyncTracker(
+        lease.member,
+        config.urls,
+        directory=config.directory,
+        data_path=config.data_path,
+        read_positions=following.read_candidate_positions,
+        is_primary=lambda: lease.local_lease is not None,
+        update=lease.update_in_sync,
+        reserved=[OWN_START],
+    )
+
+
+def _create_standby(
+    config: LeaseProcessConfig, mode: SynchronousMode, following: Following, lease: LeaseService, in_sync: InSyncTracker
+) -> Standby | None:
+    """Create the file in which commits look for confirmations. Without SYNCHRONOUS_MODE, return None."""
+    file = ReceivedFileWriter(config.run_path)
+    if not mode:
+        file.begin(0)  # no commit waits
+        return None
+    others = set(config.urls) - {config.name}
+    return Standby(
+        lease.member,
+        Confirmations(lease.member, others, file, is_strict=mode == "strict", records=lease.possible_records),
+        update=lease.update_in_sync,
+        read_positions=following.read_positions,
+        lag=in_sync.lag,
+    )
+
+
+@dataclass(eq=False, kw_only=True)
 class _Services:
-    """All parts of the process, connected. Constructed and used in the event loop."""
+    """Runs the parts of the process, and passes events between them. Used in the event loop."""
 
-    def __init__(
-        self, config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode
-    ) -> None:
-        self._config = config
-        self._options = options
+    listener: int  # the descriptor of the socket of Consul's API
+    ended: asyncio.Future[None]  # done once the process has to end; it has the error, if any
+    member: LocalMember
+    following: Following
+    litefs_parts: _LiteFSParts | None  # None on a witness
+    relay: Relay
+    far_nodes: FarNodes
+    lease: LeaseService
+    api: ConsulApi
+    in_sync: InSyncTracker
+    standby: Standby | None  # None on a witness, and without SYNCHRONOUS_MODE
+    pause_guard: PauseGuard
+    heartbeat: Heartbeat
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._ended: asyncio.Future[None] = self._loop.create_future()
         self._tasks = BackgroundTasks()
-        self._next_beat: asyncio.TimerHandle
-        self._connected_for: object = None  # the last inputs of `_stay_connected_to_far_nodes`
-        self._node_file = NodeFileLeaseWriter(config.run_path)
-        self._litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
-        self._member = LocalMember(
-            config.name,
-            config.nodes,
-            ttl=config.ttl,
-            directory=config.directory,
-            is_bootstrap=config.is_bootstrap,
-            is_synchronous=bool(synchronous_mode),
-            priority=options.priority,
-            on_change=lambda: self._call_in_loop(self._on_change),
-            after_step=self._beat_early,
-        )
-        self._nodes = Peers(config.urls, config.identity)
-        self._saver = UnreplicatedSaver(
-            config.name, config.data_path, config.directory, self._nodes, self._publish_history
-        )
-        self._is_saver_active = False
-        # The last grant whose holder has all transactions of this node; -1 while that is unknown.
-        self._history = -1
-        readers_file = ReadersFile(config.run_path)
-        spool = Spool(config.directory)
-        self._need = Need.ORDINARY
-        # A witness has no LiteFS, and none of these parts.
-        self._receipts: ReceiptSender | None = None
-        self._own_events: OwnEvents | None = None
-        self._lock_watch: LockWatch | None = None
-        if self._litefs is not None:
-            self._make_replica_parts(self._litefs, spool)
-        self._relay = self._make_relay()
-        self._tunnel = TunnelEntrance(config.run_path, partial(self._relay.spares.take, protocol=TUNNEL))
-        connect = partial(self._relay.spares.take, protocol=LAST_TRANSACTIONS)
-        litefs_url = config.litefs_url or ""
-        candidacy = Candidacy(
-            self._member,
-            read_positions=self._read_positions,
-            is_incomplete=self._is_incomplete,
-            is_stopping=self._node_file.is_stopping,
-            receipts=self._receipts,
-            replay=partial(replay, spool, litefs_url, readers_file),
-            fetch=partial(last_transactions.fetch, connect, litefs_url, readers_file, self._saver.last_followed),
-        )
-        self._lease = LeaseService(
-            self._member,
-            candidacy,
-            read_last=lambda: last_positions(config.data_path),
-            read_confirmed=lambda: self._standby.confirmations.confirmed if self._standby else None,
-            store_start=self._saver.store_own_start,
-            publish_deadline=self._publish_deadline,
-            cut_replication=self._relay.cut,
-        )
-        self._api = ConsulApi(
-            self._member,
-            candidacy,
-            self._lease,
-            key=config.key,
-            relays=self._relay.addresses,
-            may_follow=self._try_to_follow,
-        )
-        self._pause_guard = PauseGuard(self._member, self._lease)
-        self._standby = self._make_standby(synchronous_mode) if config.litefs_url else None
-        self._in_sync = InSyncTracker(
-            self._member,
-            config.urls,
-            directory=config.directory,
-            data_path=config.data_path,
-            read_positions=self._read_candidate_positions,
-            is_primary=lambda: self._lease.local_lease is not None,
-            update=self._lease.update_in_sync,
-            reserved=[OWN_START],
-            on_report=self._standby.on_change if self._standby else lambda: None,
-        )
+        self._connect()
 
-    def _make_relay(self) -> Relay:
-        litefs = urlsplit(self._config.litefs_url or "")
-        return Relay(
-            self._config.identity,
-            self._config.nodes,
-            litefs=(litefs.hostname or "", litefs.port or 0),
-            control=self._config.run_path / CONTROL,
-            holds=self._try_to_replicate_from,
-            serve_raft=self._member.connections.serve,
-            services={
-                TUNNEL: partial(serve_tunnel, self._options.application, self._options.https_identity),
-                LAST_TRANSACTIONS: partial(
-                    last_transactions.serve, self._config.data_path, lambda: self._history, self._saver.last_followed
-                ),
-            },
-            observe=self._receipts.open_connection if self._receipts else None,
-        )
-
-    def _make_replica_parts(self, litefs: LiteFSClient, spool: Spool) -> None:
-        """Create the parts that watch this node's LiteFS, and confirm the transactions that it receives."""
-
-        def tell(is_waiting: bool) -> None:
-            self._call_in_loop(partial(self._member.tell, waits_for_readers=is_waiting))
-
-        incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
-        keeper = Safekeeper(spool, self._read_positions, incoming.has_applied, self._saver.followed_grant)
-        self._receipts = ReceiptSender(self._member, incoming, keeper)
-        self._own_events = OwnEvents(incoming, litefs.base_url, litefs.positions)
-        self._lock_watch = LockWatch(litefs, incoming, self._config.run_path, lambda: self._need, tell)
-
-    def _make_standby(self, mode: SynchronousMode) -> Standby | None:
-        """Create the file in which commits look for confirmations. Without SYNCHRONOUS_MODE, return None."""
-        file = ReceivedFileWriter(self._config.run_path)
-        if not mode:
-            file.begin(0)  # no commit waits
-            return None
-        others = set(self._config.urls) - {self._config.name}
-        standby = Standby(
-            self._member,
-            Confirmations(self._member, others, file, is_strict=mode == "strict", records=self._lease.possible_records),
-            update=self._lease.update_in_sync,
-            read_positions=self._read_positions,
-            # The tracker does not exist yet.
-            lag=lambda name: self._in_sync.lag(name),
-        )
-        self._member.connections.handlers[MESSAGE] = standby.on_message
-        return standby
+    def _connect(self) -> None:
+        """Set the callbacks to parts that were created later than their callers. Nothing calls them before `run`."""
+        self.member.on_change = partial(call_in_loop, self._loop, self._on_change)
+        self.member.after_step = self.heartbeat.beat_if_due
+        self.heartbeat.after_beat = self._after_beat
+        self.lease.on_grant = self._on_grant
+        if standby := self.standby:
+            self.member.connections.handlers[MESSAGE] = standby.on_message
+            self.lease.read_confirmed = lambda: standby.confirmations.confirmed
+            self.in_sync.on_report = standby.on_change
 
     async def run(self) -> int:
         """Run all parts until a signal arrives, or one of them fails. Return the exit status."""
-        if self._own_events is not None:
-            self._own_events.start()
+        if self.litefs_parts is not None:
+            self.litefs_parts.events.start()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._end)
         on_task_error(self._end)
         self._loop.set_default_executor(ThreadPoolExecutor(_MAX_THREADS))
         async with AsyncExitStack() as stack:
-            await self._relay.start()
-            stack.push_async_callback(self._relay.close)
-            self._start(stack, self._member.connections.run(self._relay.connect_raft))
-            self._start(stack, serve_http(socket.socket(fileno=self._config.listener), self._api.handle))
-            self._start(stack, self._member.run())
-            self._start(stack, self._in_sync.run())
-            self._start(stack, self._in_sync.keep_storing())
-            stack.callback(self._tunnel.lead_to, None)
-            if self._standby is not None:
-                self._start(stack, self._standby.run())
-            if self._litefs is not None:
-                self._start(stack, self._activate_saver())
-            if self._lock_watch is not None:
-                self._lock_watch.start()
-            # Beat even if a task has failed: the supervisor restarts this process only after a heartbeat.
-            self._beat()
-            await asyncio.wait([self._ended])
-            if not self._ended.exception():
-                await hand_over_leadership(self._member)
-        if error := self._ended.exception():
+            await self.relay.start()
+            stack.push_async_callback(self.relay.close)
+            self._start(stack, self.member.connections.run(self.relay.connect_raft))
+            self._start(stack, serve_http(socket.socket(fileno=self.listener), self.api.handle))
+            self._start(stack, self.member.run())
+            self._start(stack, self.in_sync.run())
+            self._start(stack, self.in_sync.keep_storing())
+            stack.callback(self.far_nodes.close_tunnel)
+            if self.standby is not None:
+                self._start(stack, self.standby.run())
+            if self.litefs_parts is not None:
+                self._start(stack, self.following.activate(self.lease.wait_until_current))
+                self.litefs_parts.lock_need.start()
+            self.heartbeat.start()
+            await asyncio.wait([self.ended])
+            if not self.ended.exception():
+                await hand_over_leadership(self.member)
+        if error := self.ended.exception():
             logger.error("%s", error, exc_info=None if isinstance(error, LiteFSError) else error)
             return EXIT_RESTART
         return 0
@@ -256,140 +309,38 @@ class _Services:
         """Start a task that `stack` cancels. An error in the task ends the process."""
         stack.callback(self._tasks.start(work).cancel)
 
-    def _call_in_loop(self, callback: Callable[[], object]) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(callback)
-
     def _end(self, error: BaseException | None = None) -> None:
-        if self._ended.done():
+        if self.ended.done():
             return
         if error is None:
-            self._ended.set_result(None)
+            self.ended.set_result(None)
         else:
-            self._ended.set_exception(error)
-
-    def _beat(self) -> None:
-        """Update the node file, now and every LEASE_HEARTBEAT seconds until the process has to end."""
-        self._next_beat = self._loop.call_later(LEASE_HEARTBEAT, self._beat_early)
-        self._node_file.beat()
-        self._node_file.set_confirmed(self._pause_guard.is_confirmed)
-        # Also without a change of the state: without a majority the lease expires, and nothing is applied.
-        self._node_file.set_holder(self._member.holder)
-        self._node_file.set_voting(self._member.is_voting or self._has_no_vote_to_await())
-        if self._litefs is not None:
-            self._stay_connected_to_far_nodes()
-        self._update_need()
-
-    def _has_no_vote_to_await(self) -> bool:
-        """Return True if readiness must not depend on a vote. A lone member votes as soon as another one connects."""
-        member = self._member
-        if not member.is_member:
-            return True
-        return not member.peers and member.membership.vote_status().reason is VoteReason.NOT_CONNECTED
-
-    def _update_need(self) -> None:
-        need = Need.URGENT if self._do_writes_wait() else Need.ORDINARY
-        if need is not self._need and self._lock_watch is not None:
-            self._need = need
-            self._lock_watch.wake()
-
-    def _do_writes_wait(self) -> bool:
-        """Return True if the cluster's writes may be waiting for this node's LiteFS."""
-        member = self._member
-        holder = member.holder
-        primary = member.peers.get(holder) if holder else None
-        if primary is None:
-            # A candidate applies what it has received while the lease of a silent primary expires. Without a
-            # majority, no node can take over anyway.
-            is_candidate = member.is_member and self._options.priority > 0
-            return is_candidate and holder != member.name and member.raft_leader is not None
-        if self._receipts is None:
-            return False
-        return member.name in (*primary.awaited, primary.successor) or self._receipts.do_commits_wait
-
-    def _beat_early(self) -> None:
-        """Update the node file if that is due soon. Raft has woken the process anyway, so this saves a wake-up."""
-        if self._next_beat.when() < self._loop.time() + LEASE_HEARTBEAT / 3 and not self._ended.done():
-            self._next_beat.cancel()
-            self._beat()
-
-    def _stay_connected_to_far_nodes(self) -> None:
-        """Keep connections open for requests to a far primary, and for replication from the next one."""
-        layout = self._member.layout
-        holder = self._member.holder
-        if (layout, holder) == self._connected_for:
-            return
-        self._connected_for = layout, holder
-        far = [name for name in layout.candidates if layout.distance(self._config.name, name, 0.0) >= FAR]
-        self._relay.spares.keep({name: _SPARES_TO_PRIMARY if name == holder else 1 for name in far})
-        self._tunnel.lead_to(holder if holder in far else None)
-
-    def _publish_deadline(self, deadline: float) -> None:
-        lease = self._lease.local_lease
-        if self._own_events is not None:
-            self._own_events.set_primary(lease is not None)
-        if self._standby is not None:
-            self._standby.begin(lease.grant if lease else 0)
-        self._node_file.set_deadline(deadline)
-
-    def _publish_history(self, grant: int) -> None:
-        self._history = grant
-        self._node_file.set_history(grant)
+            self.ended.set_exception(error)
 
     def _on_change(self) -> None:
-        self._lease.on_change()
-        if self._standby is not None:
-            self._standby.on_change()
-        if self._receipts is not None:
-            self._receipts.on_change()
-        self._in_sync.on_change()
-        self._pause_guard.on_change()
-        self._node_file.set_confirmed(self._pause_guard.is_confirmed)
-        self._node_file.set_holder(self._member.holder)
-        self._update_need()
-        if self._is_saver_active:
-            self._saver.on_change(self._member.state)
+        """Pass on a change of the replicated state or of the peers. The order matters only where it is commented."""
+        # First: this ends a lost grant, and clears its deadline, before another part lets a commit return.
+        self.lease.on_change()
+        if self.standby is not None:
+            self.standby.on_change()
+        if self.litefs_parts is not None:
+            self.litefs_parts.receipts.on_change()
+        self.in_sync.on_change()
+        # The guard comes before the heartbeat, which publishes its decision.
+        self.pause_guard.on_change()
+        self.heartbeat.publish_role()
+        if self.litefs_parts is not None:
+            self.litefs_parts.lock_need.update()
+        self.following.on_change()
 
-    async def _activate_saver(self) -> None:
-        """Wait until the state is current: a new process first applies all past grants."""
-        await self._lease.wait_until_current()
-        self._is_saver_active = True
-        self._saver.on_change(self._member.state)
+    def _on_grant(self, grant: int) -> None:
+        if self.litefs_parts is not None:
+            self.litefs_parts.events.set_primary(grant != 0)
+        if self.standby is not None:
+            self.standby.begin(grant)
 
-    def _try_to_follow(self, holder: str) -> bool:
-        """Return True if LiteFS can replicate from this node now. Otherwise, prepare for that."""
-        if self._litefs is None:
-            return True
-        # If this node is the holder, its lease is about to be released or to expire.
-        return holder in self._member.peers and self._try_to_replicate_from(holder)
-
-    def _try_to_replicate_from(self, node: str) -> bool:
-        lease = self._member.state.lease
-        if lease is None or lease.node != node:
-            return False
-        if node == self._config.name:
-            return True
-        return self._saver.try_to_follow(lease.grant)
-
-    def _is_incomplete(self) -> bool:
-        """Return True if this node has not copied all databases yet. LiteFS reports a lag only after that."""
-        if self._litefs is None or self._config.is_bootstrap or not self._saver.is_incomplete():
-            return False
-        try:
-            return self._litefs.lag() is None
-        except LiteFSApiError:
-            return True
-
-    def _read_candidate_positions(self, node: str) -> dict[str, Position] | None:
-        try:
-            return self._nodes.client(node, 1.0).candidate_positions()
-        except (KeyError, LiteFSApiError):
-            return None
-
-    def _read_positions(self) -> dict[str, Position] | None:
-        if self._litefs is None:
-            return None
-        try:
-            return self._litefs.positions()
-        except LiteFSApiError:
-            return None
+    def _after_beat(self) -> None:
+        """Update the parts whose inputs can change without `_on_change`: distances, and the passing of time."""
+        if self.litefs_parts is not None:
+            self.far_nodes.stay_connected(self.member.layout, self.member.holder)
+            self.litefs_parts.lock_need.update()

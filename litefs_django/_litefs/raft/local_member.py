@@ -74,8 +74,6 @@ class LocalMember:
     - `ttl`, `is_synchronous`, `priority`: the settings LEASE_TTL (in seconds), SYNCHRONOUS_MODE and PRIORITY
     - `directory`: for the Raft file. Raise LeaseError if that file is not usable.
     - `is_bootstrap`: True for `litefs_run --bootstrap`, which gives up members that are lost
-    - `on_change`: called in any thread after each change of `state` or `peers`
-    - `after_step`: called in the event loop
 
     Three parts do the related jobs. `membership` decides who votes, `placement` moves the leadership to a suitable
     node, and `reports` tells which nodes have the newest data.
@@ -94,16 +92,15 @@ class LocalMember:
         is_bootstrap: bool = False,
         is_synchronous: bool = False,
         priority: int = DEFAULT_PRIORITY,
-        on_change: Callable[[], None] = lambda: None,
-        after_step: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
         self.nodes = frozenset(nodes)
         self.times = LeaseTimes(ttl)
         # The last hello of each peer. One that differs only in its times does not replace it (`on_times`).
         self.peers: dict[str, Hello] = {}
-        self._on_change = on_change
-        self._after_step = after_step
+        # Set these callbacks before `run`.
+        self.on_change: Callable[[], None] = lambda: None  # in any thread, after each change of `state` or `peers`
+        self.after_step: Callable[[], None] = lambda: None  # in the event loop
 
         # Values for this node's hello.
         self.own_deadline = 0.0  # the end of this node's last lease, by `now`; set by LeaseService
@@ -276,7 +273,7 @@ class LocalMember:
     def _finish_step(self) -> None:
         """Send the step's messages. This runs in the event loop, because the sockets are not thread-safe."""
         self.connections.flush()
-        self._after_step()
+        self.after_step()
 
     def _propose_due_commands(self) -> None:
         if self.raft_leader is None:
@@ -296,7 +293,7 @@ class LocalMember:
         self.placement.on_state_change()
         self._expiry_timer.observe(self.state, steady_time(), is_restored=is_restored)
         self._store_cluster_id(self.state.cluster_id)
-        self._on_change()
+        self.on_change()
 
     def _seconds_until_due(self) -> float:
         if self._is_idle():
@@ -386,7 +383,7 @@ class LocalMember:
             self._raft.transport.say_hello()
         # This comparison ignores times and distances.
         if hello != previous:
-            self._on_change()
+            self.on_change()
 
     def on_times(self, name: str, times: Hello | HelloTimes) -> None:
         """Process the times in a hello. The transport calls only this method if nothing else has changed."""
@@ -414,4 +411,4 @@ class LocalMember:
     def on_disconnect(self, name: str) -> None:
         self.peers = {peer: hello for peer, hello in self.peers.items() if peer != name}
         self._distances.on_disconnect(name)
-        self._on_change()
+        self.on_change()

@@ -38,7 +38,9 @@ _APPLY_TIMEOUT = 10.0
 _LOCK_DELAY = 0.25
 
 
-async def serve(data_path: Path, history: Callable[[], int], followed: Callable[[], str], peer: Connection) -> None:
+async def serve(
+    data_path: Path, history: Callable[[], int | None], followed: Callable[[], str], peer: Connection
+) -> None:
     """Answer `fetch`.
 
     `history` returns the number of the last grant whose history this node's databases share. After a restart of all

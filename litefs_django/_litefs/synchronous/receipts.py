@@ -72,7 +72,7 @@ class ReceiptSender:
         elif is_outdated:
             self.received = received.superseded(applied)
 
-    def open_connection(self) -> ConnectionWatch:
+    def observe_connection(self) -> ConnectionWatch:
         """Return the observer of a new connection to the primary's LiteFS."""
         return ConnectionWatch(self)
 

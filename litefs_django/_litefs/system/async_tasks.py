@@ -45,6 +45,12 @@ def on_task_error(callback: Callable[[BaseException], None]) -> None:
     asyncio.get_running_loop().set_exception_handler(handle)
 
 
+def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """Schedule a call from any thread. Drop it if the loop is closed, as it is while the process ends."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(callback)
+
+
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
     """Return once the event is set, or after `timeout` seconds."""
     with suppress(TimeoutError):

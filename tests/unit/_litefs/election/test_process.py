@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.election.process import _Services
+from litefs_django._litefs.election.lock_need import LockNeed
 from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
@@ -92,5 +92,5 @@ def test_address_of_another_machine_is_one_line(config: LeaseProcessConfig, tmp_
 )
 def test_a_candidate_makes_room_before_it_can_take_over(holder: str, leader: str, is_urgent: bool) -> None:
     member = SimpleNamespace(name="web1", holder=holder, peers={}, is_member=True, raft_leader=leader)
-    services: Any = SimpleNamespace(_member=member, _options=SimpleNamespace(priority=1))
-    assert _Services._do_writes_wait(services) is is_urgent
+    need: Any = SimpleNamespace(_member=member, _priority=1)
+    assert LockNeed._do_writes_wait(need) is is_urgent

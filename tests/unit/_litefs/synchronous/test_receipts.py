@@ -83,7 +83,7 @@ class Replica:
 
     async def connect(self, *transactions: int) -> ConnectionWatch:
         """LiteFS connects, lacks these transactions, and applies them."""
-        connection = self.receipts.open_connection()
+        connection = self.receipts.observe_connection()
         for txid in transactions:
             self.receive(connection, txid)
         count = len(self.sent)
@@ -202,7 +202,7 @@ async def test_a_new_connection(web2: Replica) -> None:
     await web2.wait_for_confirmation(6)
     connection.close()
     assert web2.last[0] == "", "the primary must not wait"
-    connection = web2.receipts.open_connection()
+    connection = web2.receipts.observe_connection()
     web2.receive(connection, 6)
     connection.feed(frame(1, READY))
     await web2.assert_waits_for_litefs()
@@ -257,7 +257,7 @@ async def test_an_error_in_the_thread_reaches_the_event_loop(web2: Replica, monk
     errors: list[BaseException] = []
     on_task_error(errors.append)
     monkeypatch.setattr(web2.spool, "clear", lambda followed: 1 / 0)
-    web2.receipts.open_connection().feed(frame(1, READY))
+    web2.receipts.observe_connection().feed(frame(1, READY))
     await wait(lambda: errors)
     assert isinstance(errors[0], ZeroDivisionError)
     assert not web2.sent
@@ -278,7 +278,7 @@ async def test_transactions_that_the_new_primary_lacks_are_not_confirmed(web2: R
 
 
 async def test_litefs_may_be_ahead_of_what_it_lacked(web2: Replica) -> None:
-    connection = web2.receipts.open_connection()
+    connection = web2.receipts.observe_connection()
     web2.receive(connection, 6)
     connection.feed(frame(1, READY))
     web2.receive(connection, 7)
@@ -288,7 +288,7 @@ async def test_litefs_may_be_ahead_of_what_it_lacked(web2: Replica) -> None:
 
 async def test_a_busy_database_does_not_hide_the_position_of_a_quiet_one(web2: Replica) -> None:
     """While LiteFS waits for a read, the stream delivers more transactions than the node remembers."""
-    connection = web2.receipts.open_connection()
+    connection = web2.receipts.observe_connection()
     connection.feed(frame(1, transaction("quiet", 2, "a" * 16) + READY + transaction("quiet", 3, "a" * 16)))
     for txid in range(6, 5001):
         web2.receive(connection, txid)
@@ -299,7 +299,7 @@ async def test_a_busy_database_does_not_hide_the_position_of_a_quiet_one(web2: R
 async def test_a_database_that_the_primary_lacks_is_not_confirmed(web2: Replica) -> None:
     """The primary may create one with that name, whose first transactions would count as received."""
     web2.applied = {**at(5), "old": Position(50, "b" * 16)}
-    connection = web2.receipts.open_connection()
+    connection = web2.receipts.observe_connection()
     connection.feed(frame(1, missing("old") + READY))
     await web2.wait_for_confirmation(5)
     connection.feed(frame(1, transaction("old", 1, "c" * 16)))
