@@ -78,30 +78,31 @@ class InSyncTracker:
         self._others = set(self.nodes) - {self.member.name}
         self._file = InSyncFile(self.directory)
         self._own_positions = OwnPositions(self.data_path, lambda: self.read_positions(self.member.name))
-        self._has_changed = asyncio.Event()
-        self._watch: FollowerWatch | None = None
-        self._updated_at = 0.0
-        self._problem = ""
+        self._should_store = asyncio.Event()  # wakes `keep_storing`
+        self._watch: FollowerWatch | None = None  # None on a replica, and until the first measurement
+        self._updated_at = 0.0  # the `monotonic` time at which this node last changed the record
+        self._problem = ""  # the last logged error of a write
         self.member.reports.stored_record = self._file.record
 
     def on_change(self) -> None:
         """Wake `keep_storing` for a newer record. Call this after each change of the replicated state."""
         if self.member.state.in_sync.version > self._file.record.version:
-            self._has_changed.set()
+            self._should_store.set()
 
     async def keep_storing(self) -> None:
         """Store each new record. This is a task of its own: commits wait for it, and `run` can wait for LiteFS."""
         while True:
             await self._store()
-            await self._has_changed.wait()
-            self._has_changed.clear()
+            await self._should_store.wait()
+            self._should_store.clear()
 
     async def run(self) -> None:
+        """Report every INTERVAL seconds, until this task is canceled."""
         while True:
             next_report = time.monotonic() + INTERVAL
             await self._report()
             # Retry a write that has failed.
-            self._has_changed.set()
+            self._should_store.set()
             await asyncio.sleep(next_report - time.monotonic())
 
     def _inspect_node(self) -> Positions | None:
@@ -197,6 +198,7 @@ class InSyncTracker:
         """Propose a record with the nodes that follow this primary now, if that is due."""
         member = self.member
         old = member.in_sync
+        # Other nodes and people read the times in a record, so they are Unix times.
         now = time.time()
         members = self._other_members
         followers = {name for name in members if self._is_in_sync(watch, name, old)}
@@ -229,7 +231,11 @@ class InSyncTracker:
         return new != old and time.monotonic() >= self._updated_at + SETTLE_INTERVAL
 
     def _is_in_sync(self, watch: FollowerWatch, name: str, record: InSync) -> bool:
-        was_in_sync = name in record.nodes or (self.member.is_synchronous and name not in record.out_of_sync_since)
+        """Return True if the node follows closely. To become in sync it needs everything; to remain so, it may lag."""
+        was_in_sync = name in record.nodes
+        if self.member.is_synchronous and not was_in_sync:
+            # Then `nodes` has only the primary and its standbys.
+            was_in_sync = name not in record.out_of_sync_since
         if not was_in_sync:
             return watch.is_current(name)
         # A node that is away remains in sync until the first write without it.

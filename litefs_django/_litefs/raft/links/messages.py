@@ -39,11 +39,11 @@ class MessageReader:
         self._on_message = on_message
         self._on_end_of_data = on_end_of_data
         self._buffer = bytearray()
-        self._last_short: tuple[bytearray, Message] | None = None
+        self._last_short: tuple[bytearray, Message] | None = None  # to decode a repetition only once
         self._loop = asyncio.get_running_loop()
         self._interval = SILENCE / _SILENCE_STEPS
         self._heard_at = self._loop.time()
-        self._timer: asyncio.TimerHandle
+        self._timer: asyncio.TimerHandle | None = None  # None before `run`
 
     async def run(self) -> None:
         """Return at the end of the connection. Raise TimeoutError after SILENCE, and the errors of invalid data."""
@@ -55,12 +55,14 @@ class MessageReader:
                 self._take(data)
         finally:
             self._reader.take = None
-            self._timer.cancel()
+            if self._timer is not None:
+                self._timer.cancel()
 
     def _take(self, data: bytes) -> bool:
+        """Process arriving data, as `Reader.take`. An error is passed to `run`, because the caller is the transport."""
         self._heard_at = self._loop.time()
-        # A new timer costs less than a wake-up.
-        if self._timer.when() < self._heard_at + self._interval / 2:
+        # Replace a timer that is due soon: that costs less than its wake-up.
+        if self._timer is not None and self._timer.when() < self._heard_at + self._interval / 2:
             self._timer.cancel()
             self._set_timer(self._heard_at)
         self._buffer += data
@@ -100,6 +102,7 @@ class MessageReader:
         self._timer = self._loop.call_at(since + self._interval, self._on_timeout, since, steps_left - 1)
 
     def _on_timeout(self, since: float, steps_left: int) -> None:
+        """Begin again if data has arrived since the timer was set. Otherwise, count one step of SILENCE."""
         if self._heard_at > since:
             self._set_timer(self._heard_at)
         elif steps_left:

@@ -1,6 +1,9 @@
 """PySyncObj 0.3.17 with the guards that the lease needs (DESIGN.md, "PySyncObj").
 
 The private names of PySyncObj are those of 0.3.17, which setup.cfg pins and test_pysyncobj.py checks.
+
+There are two clocks. Each time that is stored in PySyncObj is a `steady_time`, which ignores jumps. The times of this
+module and of the transport are `monotonic`, which also shows for how long the process was stopped.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ syncobj.PIPE_NOTIFIER_ENABLED = False
 ELECTION_TIMEOUT = (0.3, 0.6)
 # Round trips that are added to it: TCP needs about two to replace a lost packet, and may lose that one, too.
 _ROUND_TRIPS = 5
+# The same without a leader. An election needs one round trip for the votes, and half of one to announce the winner.
+_ELECTION_TRIPS = 2
 _HEARTBEAT = 0.075  # seconds between two messages of an idle leader
 # Seconds without even a hello, after which a node would receive no votes either.
 _DEAF_AFTER = KEEPALIVE + 0.05
@@ -158,6 +163,8 @@ class _NoPoller:
 class ReplicatedLog(SyncObj):
     """One member of the Raft cluster. `owner` decides when it may vote."""
 
+    _SyncObj__raftElectionDeadline: float  # of the next campaign; SyncObj.__init__ sets it
+
     def __init__(
         self,
         owner: MemberCallbacks,
@@ -167,9 +174,11 @@ class ReplicatedLog(SyncObj):
         file: RaftFile,
         applied: AppliedState,
     ) -> None:
+        # SyncObj.__init__ needs `owner` for the transport. It also reads each property, and `log` needs the journal.
         self.owner = owner
         self._applied = applied
         self._journal = Journal(file, self)
+        self._snapshot = Snapshot(applied)
         self._ticked_at = monotonic()
         self._stall_detector = StallDetector(STALL_TIMEOUT)
         self._conf = SyncObjConf(
@@ -184,15 +193,19 @@ class ReplicatedLog(SyncObj):
             useFork=False,
         )
         super().__init__(name, list(peers), self._conf, nodeClass=Node, transportClass=LeaseTransport)
+        self._replace_parts(file)
+
+    def _replace_parts(self, file: RaftFile) -> None:
+        """Replace what SyncObj.__init__ has created, and has no argument for. Call this before the first tick."""
         self._poller = _NoPoller()
-        self._SyncObj__raftElectionDeadline: float
-        # Members that are not in this node's NODES have no entry.
+        self._SyncObj__serializer = self._snapshot
+        # PySyncObj looks up each member here, but has no entry for one that `set_members` adds while this node leads.
         self._SyncObj__raftMatchIndex: dict[Node, int] = defaultdict(int)
         self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
-        self._snapshot = Snapshot(applied)
-        self._SyncObj__serializer = self._snapshot
+        # PySyncObj's log must never be empty, so copy its first entry before the journal replaces it.
         self._journal.add(*self._SyncObj__raftLog[0])
         self._SyncObj__raftLog: Sequence[Entry] = self._journal
+        # PySyncObj has read the term and the vote from its own, new log. Without them, this node could vote twice.
         self._SyncObj__raftCurrentTerm = file.record.term
         self._SyncObj__votedForNodeId = file.record.vote
 
@@ -245,8 +258,11 @@ class ReplicatedLog(SyncObj):
         self._SyncObj__otherNodes = members
 
     def set_distances(self, to_leader: float | None, farthest: float) -> None:
-        """Extend the timeouts by these round trips, in seconds. So a near node campaigns before a far one."""
-        extra = 2 * farthest if to_leader is None else _ROUND_TRIPS * to_leader
+        """Extend the timeouts by these round trips, in seconds. So a near node campaigns before a far one.
+
+        `to_leader` is None without a leader, and `farthest` is the longest round trip to a member.
+        """
+        extra = _ELECTION_TRIPS * farthest if to_leader is None else _ROUND_TRIPS * to_leader
         self._conf.raftMinTimeout = ELECTION_TIMEOUT[0] + extra
         self._conf.raftMaxTimeout = ELECTION_TIMEOUT[1] + extra
         self._conf.leaderFallbackTimeout = ELECTION_TIMEOUT[1] + _ROUND_TRIPS * farthest
@@ -263,6 +279,7 @@ class ReplicatedLog(SyncObj):
         """Never vote in terms up to this one."""
         term = max(term, self._SyncObj__raftCurrentTerm)
         if term:
+            # PySyncObj takes any name as a vote that was given in this term.
             self._SyncObj__setCurrentTerm(term, "nobody")
 
     hand_over = SyncObj.transferLeadership
@@ -289,8 +306,14 @@ class ReplicatedLog(SyncObj):
         self._SyncObj__raftLastApplied = entries[-1][INDEX]
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
+        self._postpone_hopeless_campaign()
+        super()._onTick(timeToWait)
+        self.transport.send_due_hello()
+
+    def _postpone_hopeless_campaign(self) -> None:
         """Postpone the next campaign while this node has no chance to win: a needless campaign deposes the leader."""
         now = monotonic()
+        # After a stop of this process, the leader's heartbeats may not have been read yet.
         was_stopped = now > self._ticked_at + ELECTION_TIMEOUT[0]
         self._ticked_at = now
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
@@ -302,6 +325,5 @@ class ReplicatedLog(SyncObj):
             # During a transfer of the leadership, this node would ignore the next leader's heartbeats.
             self._SyncObj__transferInProgress = False
         elif self.otherNodes and now > self.transport.heard_at + _DEAF_AFTER:
+            # This node receives nothing. Keep the deadline just ahead, so that it can campaign soon after a message.
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, steady_time() + _HEARTBEAT)
-        super()._onTick(timeToWait)
-        self.transport.send_due_hello()

@@ -139,17 +139,19 @@ class LeaseTransport(Transport):
     def __init__(self, sync_obj: Any, self_node: Node, other_nodes: set[Node]) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
         self.greeted: set[Node] = set()  # connected, with a valid hello
-        self.refused = 0  # messages of the leader since the last accepted one
-        self.heard_at = 0.0  # the time of the last message of any node
+        self.refused = 0  # the number of the leader's messages since the last accepted one
+        self.heard_at = 0.0  # the `monotonic` time of the last message of any node
+        self.next_hello = 0.0  # the `monotonic` time at which it is due
         self._sync_obj = sync_obj
         self._owner: MemberCallbacks = sync_obj.owner
         self._nodes = {node.id: node for node in other_nodes}
-        self._disagreements: dict[Node, str] = {}
+        self._disagreements: dict[Node, str] = {}  # why a node is refused; "" if it has been accepted since
+        # For `_try_as_repetition`: the last `_hello_content` of each node, and its last confirmation of entries.
         self._last_hellos: dict[Node, object] = {}
         self._last_answers: dict[Node, Message] = {}
-        self.next_hello = 0.0
 
     def send(self, node: Node, message: Message) -> bool:
+        """Send a message of PySyncObj, with the changes that are listed above. Return False if it is dropped."""
         if node not in self.greeted:
             return False
         if message["type"] == "request_vote":
@@ -283,26 +285,13 @@ class LeaseTransport(Transport):
         return False
 
     def _on_hello(self, node: Node, message: Message) -> None:
-        """Accept the node as a peer, or refuse it. Log each change of that."""
+        """Accept the node as a peer, or refuse it."""
         self._last_hellos[node] = self._hello_content(message)
-        hello = None
-        if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
-            problem = f"{node.id} runs an incompatible version of litefs_django. Run the same version on all nodes."
-        else:
-            try:
-                hello = Hello.read(message)
-                problem = disagreement(self._owner.name, self._owner.hello(), node.id, hello)
-            except (ValueError, TypeError, LookupError):
-                problem = f"{node.id} sent an invalid message. Run the same version of litefs_django on all nodes."
+        hello, problem = self._read_hello(node, message)
         if hello is not None and not problem and is_too_old(message):
             problem = f"{node.id} runs a version of litefs_django that is too old for this one. {UPGRADE_HINT}"
             self._owner.on_too_old(node.id, hello)
-        if problem != self._disagreements.get(node, ""):
-            self._disagreements[node] = problem
-            if problem:
-                logger.error("Refused %s: %s", node.id, problem)
-            else:
-                logger.info("Accepted %s", node.id)
+        self._record_problem(node, problem)
         if problem or hello is None:
             self._on_lost(node)
             if hello is not None:
@@ -312,3 +301,25 @@ class LeaseTransport(Transport):
         if node not in self.greeted:
             self.greeted.add(node)
             self._onNodeConnected(node)
+
+    def _read_hello(self, node: Node, message: Message) -> tuple[Hello | None, str]:
+        """Return the hello if it is readable, and the reason to refuse its node, if any."""
+        if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
+            return None, f"{node.id} runs an incompatible version of litefs_django. Run the same version on all nodes."
+        hello = None
+        try:
+            hello = Hello.read(message)
+            problem = disagreement(self._owner.name, self._owner.hello(), node.id, hello)
+        except (ValueError, TypeError, LookupError):
+            problem = f"{node.id} sent an invalid message. Run the same version of litefs_django on all nodes."
+        return hello, problem
+
+    def _record_problem(self, node: Node, problem: str) -> None:
+        """Log only a change, because the node repeats its hello."""
+        if problem == self._disagreements.get(node, ""):
+            return
+        self._disagreements[node] = problem
+        if problem:
+            logger.error("Refused %s: %s", node.id, problem)
+        else:
+            logger.info("Accepted %s", node.id)

@@ -45,13 +45,18 @@ class LeaseTimes:
         """
         return self.ttl + self.margin
 
+    @property
+    def renewal_window(self) -> float:
+        """Seconds from LiteFS's request for a renewal until `renewal_cutoff`. LiteFS asks every TTL/2."""
+        return self.ttl / 2 - 2 * self.margin
+
     def confirmation(self, commit_time: float = 0.0) -> float:
         """Return the seconds in which an acquired lease must be confirmed. That takes two commands.
 
         LiteFS sends its first renewal TTL/2 after the answer (store.go, monitorLeaseAsPrimary), and that must be before
         `renewal_cutoff`.
         """
-        return min(ANSWER + 2 * commit_time, self.ttl / 2 - 2 * self.margin)
+        return min(ANSWER + 2 * commit_time, self.renewal_window)
 
     @property
     def commit_lock_margin(self) -> float:
@@ -73,9 +78,9 @@ class ExpiryTimer:
     """The time since this node applied the last renewal of the lease."""
 
     def __init__(self) -> None:
-        self._renewal: tuple[int, int] | None = None
-        self._renewed_at = 0.0
-        self._proposed_at = 0.0
+        self._renewal: tuple[int, int] | None = None  # the grant, and its number of renewals
+        self._renewed_at = 0.0  # `postpone` can make it later than the renewal
+        self._proposed_at = 0.0  # of the last Expire for this renewal
 
     def observe(self, state: State, now: float, *, is_restored: bool = False) -> None:
         """Restart the timer if `state` has a new grant or renewal, or is restored from a snapshot.
@@ -177,8 +182,8 @@ class VotePermission:
         self.has_vote_record = has_vote_record
         self.term = 0  # the highest term of any member
         self._peers = frozenset(peers)
-        self._heard: set[str] = set()
-        self._empty: set[str] = set()
+        self._heard: set[str] = set()  # the peers that have sent a hello
+        self._empty: set[str] = set()  # those of them that had never voted
         self._is_bootstrap = is_bootstrap
         self._has_caught_up = False
         self._members_lost_at = started + MEMBERS_LOST_AFTER
