@@ -1,4 +1,14 @@
-"""Decides if this node may become the primary while there is none, and prefers the most advanced node."""
+"""Decides if this node may become the primary while there is none, and prefers the most advanced node.
+
+Each time LiteFS asks for the free lease, lease.py calls these methods in this order:
+
+1. `declines_lease`: this node lets others try first.
+2. `find_record`: its data allows it to become the primary.
+3. `wait_for_better`: no better node is about to take the lease. This may fetch transactions, so step 2 is repeated.
+4. `awaits_complete_node`: a node that has the last primary's final transactions may still come.
+
+Only step 2 refuses for good. The others refuse for a limited time, and LiteFS asks again.
+"""
 
 from __future__ import annotations
 
@@ -74,12 +84,12 @@ class Candidacy:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self._tasks = BackgroundTasks()
         self._refusal: Refusal | None = None
-        self._announced_grants = NOT_ANNOUNCED
+        self._announced_grants = NOT_ANNOUNCED  # State.grants at the last `_announce`
         # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
         self._election_grants: int | None = None
         self._election_began = 0.0
-        self._fetched_from: set[str] = set()
-        self._changed = asyncio.Event()
+        self._fetched_from: set[str] = set()  # the nodes that were asked for transactions in this election
+        self._changed = asyncio.Event()  # for `wait_for_change`
 
     @property
     def refusal(self) -> Refusal | None:
@@ -182,7 +192,8 @@ class Candidacy:
     async def wait_for_better(self) -> bool:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
 
-        Otherwise, fetch the transactions that other nodes have and this one lacks.
+        Otherwise, fetch the transactions that other nodes have and this one lacks. There are two limits: one call waits
+        for MAX_WAIT, and all calls of an election leave the lease to a preferred node for `patience` seconds.
         """
         member = self.member
         until = now() + MAX_WAIT
@@ -198,12 +209,17 @@ class Candidacy:
                 if not self._may_be_behind(layout):
                     return False
             if now() >= until:
+                # Positions that are still missing do not delay the election further.
                 return has_better
             await self.wait_for_change(until - now())
+        # Another node has taken the lease.
         return True
 
     def _may_be_behind(self, layout: Layout) -> bool:
-        """Return True if a node may be ahead. A far one's positions would take too long, unless it is a rival."""
+        """Return True if a node may be ahead, or has not announced its positions yet.
+
+        Waiting for a far node takes long. So it counts only if it is a rival: the record lets it take the lease, too.
+        """
         member = self.member
         grants = member.state.grants
         near = [hello for name, hello in member.peers.items() if layout.distance(member.name, name) < FAR]
@@ -231,17 +247,18 @@ class Candidacy:
         theirs = self._last_known(hello)
         return theirs is None or not is_behind(theirs, self._txids or {})
 
-    async def _fetch_from_next(self, timeout: float) -> bool:
+    async def _fetch_from_next(self, patience: float) -> bool:
         """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
         own = self.positions
-        if own is None or self._seconds_free() > 2 * timeout:
+        # This node may have waited that long for a preferred one. It has as long again to begin fetching.
+        if own is None or self._seconds_free() > 2 * patience:
             return False
         ahead = self._find_nodes_ahead(_last_txids(own))
         if not ahead:
             return False
         source = max(ahead, key=lambda name: sum(ahead[name].values()))
         self._fetched_from.add(source)
-        await self.fetch(source, grant=self.member.state.grants, positions=own, txids=ahead[source], timeout=timeout)
+        await self.fetch(source, grant=self.member.state.grants, positions=own, txids=ahead[source], timeout=patience)
         await self._announce()
         return True
 
@@ -257,10 +274,7 @@ class Candidacy:
         return ahead
 
     async def find_record(self) -> InSync | None:
-        """Return the record that allows this node to become the primary; None if it lacks data, or if that is unknown.
-
-        LiteFS may still be applying the last transactions, so check again for a moment.
-        """
+        """Return the record that allows this node to become the primary; None if it lacks data, or may lack it."""
         if await asyncio.to_thread(self.is_incomplete):
             self.member.tell(lacks_data=True)
             await self._refuse(_INCOMPLETE, has_old_data=False)
@@ -272,11 +286,16 @@ class Candidacy:
                 f"it cannot apply the transactions in its spool: {str(error).rstrip('.')}", has_old_data=False
             )
             return None
+        return await self._wait_for_record()
+
+    async def _wait_for_record(self) -> InSync | None:
+        """Compare this node's data with the record for a moment: LiteFS may still be applying the last transactions."""
         until = now() + ANSWER / 2
         while True:
             await self._announce()
             record, reason = self._compare_data()
             if self.member.state.lease is not None:
+                # Another node was quicker. The caller sees that, and there is nothing to report.
                 return record
             if record is not None:
                 self.member.tell(lacks_data=False)
@@ -288,10 +307,15 @@ class Candidacy:
             if self.member.state.lease is not None:
                 return None
         if reason:
-            is_known = not self.member.reports.missing_members
-            self.member.tell(lacks_data=is_known)
-            await self._refuse(reason, has_old_data=not is_known or not self._find_hopeful(self.member.in_sync))
+            await self._refuse_for_data(reason)
         return None
+
+    async def _refuse_for_data(self, reason: str) -> None:
+        # Without the newest record, this node cannot tell if it lacks anything.
+        is_record_known = not self.member.reports.missing_members
+        self.member.tell(lacks_data=is_record_known)
+        may_other_take_over = is_record_known and bool(self._find_hopeful(self.member.in_sync))
+        await self._refuse(reason, has_old_data=not may_other_take_over)
 
     def _copies_of_peers(self) -> dict[str, Positions]:
         """Return the last reported positions of the other nodes that can become the primary."""

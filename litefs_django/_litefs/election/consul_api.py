@@ -59,7 +59,7 @@ class ConsulApi:
     def __post_init__(self) -> None:
         self._lease_path = f"/v1/kv/{self.key}"
         self._cluster_id_path = f"/v1/kv/{self.key}/clusterid"
-        self._next_attempt = 0.0
+        self._next_attempt = 0.0  # for `_limit_attempts`, by the event loop's clock
         self._end_of_switchover: asyncio.TimerHandle | None = None
 
     async def handle(self, request: Request) -> Response:
@@ -162,6 +162,7 @@ class ConsulApi:
         """Return the holder's value of the key, with this node's relay as its address."""
         if lease.node == self.member.name:
             return lease.value
+        # A new node may be missing from the local NODES setting. LiteFS then gets a port on which nothing listens.
         host, port = self.relays.get(lease.node, ("127.0.0.1", 0))
         return json.dumps({"hostname": lease.node, "advertise-url": f"http://{host}:{port}"})
 

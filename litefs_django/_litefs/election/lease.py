@@ -6,6 +6,15 @@ cannot be confirmed in time is refused before the deadline.
 
 A *session* is the id under which LiteFS asks for the lease. It stays the same when LiteFS hands the lease to another
 node. A *grant* is the number of one node's period as the holder.
+
+A session goes through these states on this node:
+
+1. Acquiring, while its Acquire or TakeOver is proposed.
+2. Holding (`local_lease`), once that is confirmed.
+3. Ended, after a release, or after an uncertain result. Raft may still apply its commands later. So an ended session
+   is refused from then on, and a late grant to it is released. Only a handoff to this node revives it.
+
+Other requests and changes of the state can run at each `await`, so the code checks the session again afterwards.
 """
 
 from __future__ import annotations
@@ -79,13 +88,14 @@ class LeaseService:
     on_grant: Callable[[int], None] = lambda grant: None  # gets this node's grant, or 0, before each `publish_deadline`
 
     def __post_init__(self) -> None:
+        # The last confirmed lease. The state may have ended it since, which `local_lease` checks.
         self._local_lease: LocalLease | None = None
         self._holder: tuple[str, int] | None = None  # node and grant at the last call of `on_change`
-        self._has_caught_up = False
+        self._has_caught_up = False  # False while this new process may still be applying past grants
         self._cluster_id = ""  # the id that LiteFS has read last
-        self._ended: dict[str, None] = {}  # sessions that never get the lease again, oldest first
-        self._acquiring: set[str] = set()  # sessions that are acquiring the lease
-        self._releasing = 0  # the grant whose release is proposed until it is known
+        self._ended: dict[str, None] = {}  # the ended sessions, as a set that keeps the oldest first
+        self._acquiring: set[str] = set()  # the acquiring sessions
+        self._releasing: int | None = None  # the last grant for which `_release_until_known` was started
         self._proposed_records: list[tuple[int, InSync]] = []  # with the grant in which they were proposed
         self._tasks = BackgroundTasks()
 
@@ -99,12 +109,7 @@ class LeaseService:
         """End the replication and the deadline of a past grant. Call this after each change of the state or peers."""
         self.candidacy.on_change()
         lease = self.member.state.lease
-        holder = None if lease is None else (lease.node, lease.grant)
-        if holder != self._holder:
-            if self._holder is not None:
-                last_node, _ = self._holder
-                self.cut_replication(last_node)
-            self._holder = holder
+        self._cut_past_replication(lease)
         if self._local_lease is not None and self.local_lease is None:
             self._local_lease = None
             self._publish(0.0)
@@ -119,8 +124,15 @@ class LeaseService:
             # LiteFS itself, which may acknowledge writes until then.)
             self._tasks.start(self._propose_release(lease))
 
+    def _cut_past_replication(self, lease: HeldLease | None) -> None:
+        holder = None if lease is None else (lease.node, lease.grant)
+        if self._holder is not None and holder != self._holder:
+            last_node, _ = self._holder
+            self.cut_replication(last_node)
+        self._holder = holder
+
     def _publish(self, deadline: float) -> None:
-        # The deadline lets commits run. So Standby must know the grant first, or they would use the last one's TXIDs.
+        # The grant comes first: Standby has to forget the last one's TXIDs before the deadline allows any commit.
         lease = self.local_lease
         self.on_grant(lease.grant if lease else 0)
         self.publish_deadline(deadline)
@@ -193,6 +205,7 @@ class LeaseService:
             return Outcome.REFUSED
         if candidacy.declines_lease():
             return Outcome.REFUSED
+        # This first check also applies the spool, and announces the positions that the other nodes wait for.
         record = await candidacy.find_record()
         if record is None:
             return Outcome.REFUSED
@@ -201,7 +214,9 @@ class LeaseService:
             return Outcome.REFUSED
         # The record, the positions and the lease may have changed during the wait.
         record = await candidacy.find_record()
-        if record is None or member.state.lease or session in self._ended or candidacy.awaits_complete_node():
+        if record is None or member.state.lease or session in self._ended:
+            return Outcome.REFUSED
+        if candidacy.awaits_complete_node():
             return Outcome.REFUSED
         command = Acquire(
             session=session,
@@ -231,6 +246,7 @@ class LeaseService:
         if result is not None and result.is_done:
             is_stored = await self._try_to_store_start(result.state.grants, until)
             if not is_stored:
+                # LiteFS must not get this grant, so handle it like an uncertain one.
                 result = None
         self._acquiring.discard(session)
         if result is None:
@@ -274,9 +290,15 @@ class LeaseService:
         local_lease = self.local_lease
         if local_lease and local_lease.session == session:
             return await self._renew_before_deadline(local_lease)
+        return await self._renew_without_deadline(session)
+
+    async def _renew_without_deadline(self, session: str) -> Outcome:
+        """Renew a lease that may have been granted before this process started."""
+        member = self.member
+        lease = member.state.lease
         if lease is None or lease.session != session:
-            # This process may have started after the lease was granted.
-            result = await catch_up(member, max(ANSWER / 2, member.times.ttl / 2 - 2 * member.times.margin))
+            # This process may not have applied the grant yet. It may wait for a leader as long as a renewal may take.
+            result = await catch_up(member, max(ANSWER / 2, member.times.renewal_window))
             if result is None:
                 return Outcome.UNKNOWN
             lease = result.state.lease
@@ -293,6 +315,7 @@ class LeaseService:
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
             return Outcome.REFUSED
         if outcome is Outcome.DONE and self.member.commit_time > _SLOW_COMMIT:
+            # That is halfway to LiteFS's next request.
             asyncio.get_running_loop().call_later(times.ttl / 4, self.renew_now)
         return outcome
 
@@ -304,9 +327,11 @@ class LeaseService:
 
     @property
     def _renewal_timeout(self) -> float:
+        """Seconds for one attempt: time for its two commands, Renew and Barrier, and for a third one as a reserve."""
         return ANSWER / 2 + 3 * self.member.commit_time
 
     async def _propose_renewal(self, session: str, grant: int, until: float) -> Outcome:
+        """Repeat the renewal until its result is known. Each attempt counts the new deadline from its own start."""
         while True:
             proposed = now()
             if proposed >= until:
@@ -378,17 +403,22 @@ class LeaseService:
         """
         if now() > until:
             return Outcome.UNKNOWN
+        # A grant that is confirmed from now on has no LiteFS to use it.
         for session in self._acquiring:
             self._end_for_good(session)
         result = await catch_up(self.member)
         if result is None or now() > until:
             return Outcome.UNKNOWN
         lease = result.state.lease
-        if lease and (self.local_lease or lease.session in self._ended or lease.session in self._acquiring):
-            # Ending the session first tells `release` that the stop was not orderly.
-            self._end_for_good(lease.session)
-            return await self.release(lease.session)
-        return Outcome.REFUSED
+        if lease is None or not self._is_own(lease):
+            return Outcome.REFUSED
+        # Ending the session first tells `release` that the stop was not orderly.
+        self._end_for_good(lease.session)
+        return await self.release(lease.session)
+
+    def _is_own(self, lease: HeldLease) -> bool:
+        """Return True if this process has handled the session of the current lease."""
+        return self.local_lease is not None or lease.session in self._ended or lease.session in self._acquiring
 
     async def update_in_sync(self, record: InSync) -> bool:
         """Replace the record of the in-sync nodes. Return True once the new one is valid."""

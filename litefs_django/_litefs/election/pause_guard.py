@@ -16,8 +16,8 @@ class PauseGuard:
     def __init__(self, member: LocalMember, lease: LeaseService) -> None:
         self._member = member
         self._lease = lease
-        self._is_alone = False
-        self._alone_since = 0.0
+        self._is_alone = False  # True while a majority of the members is not connected to this node
+        self._alone_since = 0.0  # when that last began, by `now`; it remains after they have reconnected
 
     def on_change(self) -> None:
         """Renew the lease at once if the others could elect a primary. Call this after each change of the peers."""

@@ -1,17 +1,21 @@
-"""The lease process: its configuration, and errors at the start."""
+"""The lease process: its configuration, the connections between its parts, and errors at the start."""
 
 from __future__ import annotations
 
+import json
+import os
 import socket
 import stat
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -19,14 +23,21 @@ from litefs_django._litefs.election.lock_need import LockNeed
 from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
+from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.system.waiting import wait_for
 from tests.support.machine import ROOT, SECRET, free_ports
 
 
 @pytest.fixture
-def config(tmp_path: Path) -> Iterator[LeaseProcessConfig]:
+def node_file(tmp_path: Path) -> Iterator[NodeFileWriter]:
+    with closing(NodeFileWriter(tmp_path)) as writer:
+        yield writer
+
+
+@pytest.fixture
+def config(tmp_path: Path, node_file: NodeFileWriter) -> Iterator[LeaseProcessConfig]:
     relay, litefs = free_ports(2)
-    node_file = NodeFileWriter(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield LeaseProcessConfig(
             name="web1",
@@ -42,17 +53,62 @@ def config(tmp_path: Path) -> Iterator[LeaseProcessConfig]:
             key="litefs",
             litefs_url=f"http://127.0.0.1:{litefs}",
         )
-    node_file.close()
 
 
-def run(config: LeaseProcessConfig, tmp_path: Path) -> subprocess.CompletedProcess[str]:
+def prepare(config: LeaseProcessConfig, tmp_path: Path, mode: str = "False") -> list[str]:
+    """Write the configuration, and return the command."""
     config.write(tmp_path / "lease.json")
     LeaseProcessOptions().write(tmp_path / "options.json")
     files = [str(tmp_path / name) for name in ("lease.json", "options.json")]
-    command = [sys.executable, "-m", "litefs_django._litefs.election", *files, "False"]
+    return [sys.executable, "-m", "litefs_django._litefs.election", *files, mode]
+
+
+def run(config: LeaseProcessConfig, tmp_path: Path) -> subprocess.CompletedProcess[str]:
+    command = prepare(config, tmp_path)
     return subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False, pass_fds=[config.listener]
     )
+
+
+@contextmanager
+def running(config: LeaseProcessConfig, tmp_path: Path, mode: str) -> Iterator[None]:
+    """Run the process during the block. It has to end without an error."""
+    with subprocess.Popen(prepare(config, tmp_path, mode), cwd=ROOT, pass_fds=[config.listener]) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+def ask(config: LeaseProcessConfig, method: str, path: str) -> str:
+    with socket.socket(fileno=os.dup(config.listener)) as listener:
+        host, port = listener.getsockname()
+    with closing(HTTPConnection(host, port, timeout=30)) as connection:
+        connection.request(method, path)
+        return connection.getresponse().read().decode()
+
+
+@pytest.mark.slow
+def test_a_grant_reaches_all_parts(config: LeaseProcessConfig, node_file: NodeFileWriter, tmp_path: Path) -> None:
+    """The test asks in LiteFS's place. tests/cluster/ has the real one."""
+    with running(replace(config, ttl=60.0), tmp_path, "True"):
+        assert wait_for(lambda: ask(config, "PUT", f"/v1/kv/litefs?acquire={uuid4()}") == "true", 30)
+        assert node_file.deadline
+        assert wait_for(lambda: node_file.is_replaced("web2"), 30), "the holder is published"
+        received = ReceivedFile(tmp_path)
+        assert received.grant()
+        assert wait_for(lambda: received.state() is State.ALONE, 30), "the record was proposed and stored"
+        session = json.loads(ask(config, "GET", "/litefs_django/status"))["local_lease"]["session"]
+        ask(config, "PUT", f"/v1/kv/litefs?release={session}")
+        assert wait_for(lambda: not node_file.deadline, 30)
+
+
+@pytest.mark.slow
+def test_a_witness_beats(config: LeaseProcessConfig, node_file: NodeFileWriter, tmp_path: Path) -> None:
+    with running(replace(config, litefs_url=None, urls={}), tmp_path, "True"):
+        first = wait_for(lambda: node_file.lease_heartbeat, 30)
+        assert wait_for(lambda: node_file.lease_heartbeat > first, 30)
 
 
 def test_config_file_has_all_fields_and_is_private(config: LeaseProcessConfig, tmp_path: Path) -> None:
