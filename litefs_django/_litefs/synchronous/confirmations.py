@@ -44,7 +44,10 @@ def required_nodes(primary: str, others: Collection[str], records: Iterable[InSy
 
 @dataclass(eq=False)
 class Confirmations:
-    """Collects the replicas' reports, and publishes in `file` what commits wait for. Used in the event loop."""
+    """Collects the replicas' reports, and publishes in `file` what commits wait for. Used in the event loop.
+
+    Standby sets `reports`, `entering`, `is_refusing` and `proposed_version`. `publish` and `publish_all` read them.
+    """
 
     member: LocalMember
     others: set[str]  # the other nodes with data
@@ -53,22 +56,25 @@ class Confirmations:
     records: Callable[[], Sequence[InSync]]  # returns the valid record, then those that may still replace it
 
     def __post_init__(self) -> None:
-        self.silence = max(self.member.times.ttl, _MIN_SILENCE)
+        self.silence = max(self.member.times.ttl, _MIN_SILENCE)  # seconds after which a report is too old
         self.entering: Mapping[str, str] = {}  # the spool's id of each node that is about to become a standby
         self._warn_at = math.inf  # if the record is not stored by then
         self.begin(0)
 
     def begin(self, grant: int) -> None:
         """Forget all of the last grant: the next primary may use its TXIDs for other transactions (rule 5)."""
-        self.grant = grant
-        self.reports: dict[str, Report] = {}
+        self.grant = grant  # 0 while this node is not the primary
+        self.reports: dict[str, Report] = {}  # by node
         self.confirmed: dict[str, Position] = {}  # by all standbys
-        self.is_refusing = False
+        self.is_refusing = False  # True while "strict" refuses writes
         self.proposed_version = 0  # of the last change of the standbys
-        self.is_record_stored = False
-        self._first_record = NO_RECORD  # with the present standbys
+        self._first_record = NO_RECORD  # the first one with the present standbys
+        self.is_record_stored = False  # True once each majority has a disk with that one, or a newer one
         if grant:
             self.file.begin(grant)
+
+    def valid_record(self) -> InSync:
+        return self.records()[0]
 
     def required(self) -> set[tuple[str, str]]:
         """Return the nodes for which a commit waits, as `required_nodes` does."""
@@ -88,7 +94,7 @@ class Confirmations:
         if self.required():
             return True
         # After an orderly stop, the record names only this node, although the others are about to follow it again.
-        return not self.records()[0].alone_since and bool(self.possible_standbys())
+        return not self.valid_record().alone_since and bool(self.possible_standbys())
 
     def publish_all(self) -> None:
         """Publish whether commits have to wait, and what has been received of each database."""
@@ -144,7 +150,7 @@ class Confirmations:
         3. All nodes lose power before they have stored the record.
         4. They start with the previous record, and web2 takes over without the write.
         """
-        record = self.records()[0]
+        record = self.valid_record()
         first = self._first_record
         has_other_nodes = (record.nodes, record.receivers) != (first.nodes, first.receivers)
         # A change and its reversal can become valid in one step. Another node may have stored only the change.

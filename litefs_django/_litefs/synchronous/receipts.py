@@ -1,4 +1,15 @@
-"""Confirms transactions to the primary once they are on this node's disk."""
+"""Confirms transactions to the primary once they are on this node's disk.
+
+A *stream* is one response of the primary's LiteFS. Only the newest one counts, and it goes through these states:
+
+1. Catching up (`use_stream`). The primary sends what this node lacks. Nothing is confirmed.
+2. Ready (`on_ready`). The disk's thread waits until LiteFS has applied that, and empties the spool.
+3. Confirming (`Stream.is_confirming`). Transactions collect in a batch, the thread stores one batch at a time, and
+   each stored batch is confirmed.
+4. Ended, by a newer stream or by the end of its connection.
+
+A stream can end while the thread works for it. So each callback of the thread checks that its stream is still current.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +61,9 @@ class ReceiptSender:
         self.incoming = incoming
         self.member = member
         self._keeper = keeper
-        self.stream: Stream | None = None  # the newest one
-        self._next_message = 0.0
-        self._collecting: asyncio.TimerHandle | None = None
+        self.stream: Stream | None = None  # the newest one, until it ends; the disk's thread reads it
+        self._next_message = 0.0  # the time at which the last message is due again
+        self._collecting: asyncio.TimerHandle | None = None  # calls `_keep` for a batch for which no commit waits
         self._disk = _DiskThread()
 
     @property
@@ -66,6 +77,7 @@ class ReceiptSender:
         received = self.received
         is_outdated = await asyncio.to_thread(self._keeper.is_outdated)
         if self.received is not received:
+            # A new confirmation has replaced it in the meantime.
             return
         if self._keeper.spool.is_damaged:
             self.received = Receipt("", received.positions, is_damaged=True)
@@ -76,14 +88,15 @@ class ReceiptSender:
         """Return the observer of a new connection to the primary's LiteFS."""
         return ConnectionWatch(self)
 
-    def begin(self, stream: Stream) -> None:
-        """Confirm nothing until `start`. LiteFS can also give up a stream and begin another one on its connection."""
+    def use_stream(self, stream: Stream) -> None:
+        """Make this stream the current one. LiteFS can also give up a stream, and begin another on its connection."""
         if self.stream is not stream:
-            self.stop()
+            self._end_stream()
             self.stream = stream
 
-    def start(self, stream: Stream) -> None:
+    def on_ready(self, stream: Stream) -> None:
         """Confirm what this stream brings, once LiteFS has applied what it lacked."""
+        self.use_stream(stream)
         lacked = stream.take_batch().positions
         self._disk.run(partial(self._keeper.begin, lacked, stream), partial(self._on_started, stream, lacked))
 
@@ -93,25 +106,30 @@ class ReceiptSender:
         # If the primary creates a database that only this node has, the local TXIDs belong to another history.
         shared = {name: position for name, position in applied.items() if name not in stream.missing}
         shared.update(lacked)
+        # The spool is empty now, so the old receipt is wrong even if the stream has ended.
         self.received = Receipt(self._keeper.spool.id, shared)
         if stream is self.stream:
             self.has_followed = True
             self.arrived = {**shared, **stream.batch.positions}
-            stream.is_confirmed = True
+            stream.is_confirming = True
             self._send()
             self._keep()
 
-    def stop(self, connection: ConnectionWatch | None = None) -> None:
-        """Tell the primary not to wait for confirmations: LiteFS has lost its stream, or this connection."""
-        if self.stream is not None and connection in (None, self.stream.connection):
+    def on_close(self, connection: ConnectionWatch) -> None:
+        if self.stream is not None and self.stream.connection is connection:
+            self._end_stream()
+
+    def _end_stream(self) -> None:
+        """Tell the primary not to wait for further confirmations of the current stream, if there is one."""
+        if self.stream is not None:
             self._cancel_collecting()
             self._send(is_last=True)
             self.stream = None
 
-    def confirm(self, connection: ConnectionWatch) -> None:
+    def on_data(self, connection: ConnectionWatch) -> None:
         """Store and confirm what has arrived. While that takes long, repeat the last message regularly."""
         stream = self.stream
-        if stream is None or stream.connection is not connection or not stream.is_confirmed:
+        if stream is None or stream.connection is not connection or not stream.is_confirming:
             return
         self.arrived.update(stream.batch.positions)
         self._keep_soon()
@@ -170,7 +188,7 @@ class ReceiptSender:
     def _send(self, *, is_last: bool = False) -> None:
         """Send all positions, because messages can get lost. An empty id tells the primary not to wait for more."""
         stream = self.stream
-        if stream is None or not stream.is_confirmed:
+        if stream is None or not stream.is_confirming:
             return
         primary = self.member.peers.get(stream.primary)
         if primary is None or not primary.is_synchronous:
@@ -237,29 +255,27 @@ class ConnectionWatch:
     def feed(self, data: bytes) -> None:
         self._receipts.incoming.set_connected(True)
         self._parser.feed(data)
-        self._receipts.confirm(self)
+        self._receipts.on_data(self)
 
     def close(self) -> None:
         self._receipts.incoming.set_connected(False)
-        self._receipts.stop(self)
+        self._receipts.on_close(self)
 
 
 class Stream(ResponseObserver):
-    """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost.
-
-    `batch` has arrived, and is not being stored yet. `missing` are the databases that the primary lacked at first.
-    """
+    """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost."""
 
     def __init__(self, receipts: ReceiptSender, connection: ConnectionWatch) -> None:
         lease = receipts.member.state.lease
+        # If the lease has just ended, no peer has the name "", and nothing is sent.
         self.primary = lease.node if lease else ""
         self.grant = lease.grant if lease else 0
         self.connection = connection
-        self.batch = Batch()
-        self.delivered = RecentPositions()
-        self.missing: set[str] = set()
-        self.is_confirmed = False
-        self.is_keeping = False
+        self.batch = Batch()  # has arrived, and is not being stored yet
+        self.delivered = RecentPositions()  # of all transactions that have arrived
+        self.missing: set[str] = set()  # the databases that the primary lacked at first
+        self.is_confirming = False
+        self.is_keeping = False  # True while the disk's thread stores the previous batch
         self._receipts = receipts
 
     def is_current(self) -> bool:
@@ -271,7 +287,7 @@ class Stream(ResponseObserver):
         return batch
 
     def on_begin(self, database: str, txid: int) -> None:
-        self._receipts.begin(self)
+        self._receipts.use_stream(self)
         self._receipts.incoming.add(database, txid)
 
     def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
@@ -282,5 +298,4 @@ class Stream(ResponseObserver):
         self.missing.add(database)
 
     def on_ready(self) -> None:
-        self._receipts.begin(self)
-        self._receipts.start(self)
+        self._receipts.on_ready(self)

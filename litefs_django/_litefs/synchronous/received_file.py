@@ -29,7 +29,7 @@ NAME = "received"
 FORMAT = 0x4C46_444A_0001_0052
 
 _FORMAT, _GRANT, _STATE, _FIRST = range(4)
-_COMPLETE = -1
+_COMPLETE = -1  # the last word
 _DATABASES = 1022  # more than a cluster of LiteFS can have
 _WORD_COUNT = _FIRST + 2 * _DATABASES + 1
 
@@ -48,7 +48,7 @@ _NO_FILE[_STATE] = State.ALONE
 
 
 def _find(words: memoryview, database: str) -> int | None:
-    """Return the place of a database's digest, or the first free one; None if there is none."""
+    """Return the place of a database's digest, or the first free one; None if there is none. Its TXID follows it."""
     digest = name_digest(database)
     for at in range(_FIRST, len(words) - 1, 2):
         if words[at] in (digest, 0):
@@ -124,6 +124,7 @@ class ReceivedFile:
 
     def __init__(self, run_path: Path | None) -> None:
         self._words = _NO_FILE
+        self._futexes: Futexes | None = None
         if run_path is not None:
             with suppress(ValueError):  # the file is too short, which the check of the format reports
                 self._words = map_words(run_path / NAME, _WORD_COUNT, is_writable=False)
@@ -149,7 +150,7 @@ class ReceivedFile:
     def sleep(self, database: str, txid: int, seconds: float) -> None:
         """Sleep for less than a second, or until other nodes have received more. Return at once if they have `txid`."""
         at = _find(self._words, database)
-        if at is None:
+        if at is None or self._futexes is None:
             time.sleep(seconds)
             return
         seen = self._words[at + 1]

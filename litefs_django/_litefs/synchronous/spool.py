@@ -91,7 +91,8 @@ class Spool:
         self.path = directory / NAME
         self.id, self._version = self._read_header()
         self.is_damaged = False
-        self._descriptor = -1
+        self._descriptor = -1  # for writes; `clear` opens it
+        # The next write's stamp. `read` takes both from the file, so that a new round gets a higher number than all.
         self._round = 0
         self._source = 0
         self._end = 0  # the index of the next sector

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -68,6 +67,28 @@ class _EntryFailed(Exception):
         self.nodes = nodes
 
 
+class _Stopwatch:
+    """Measures for how long a condition has been true."""
+
+    def __init__(self) -> None:
+        self._since: float | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._since is not None
+
+    def start(self) -> None:
+        """Start, unless it is running."""
+        if self._since is None:
+            self._since = monotonic()
+
+    def reset(self) -> None:
+        self._since = None
+
+    def has_run_for(self, seconds: float) -> bool:
+        return self._since is not None and monotonic() >= self._since + seconds
+
+
 @dataclass(eq=False)
 class Standby:
     """Keeps the best replicas in the record while this node is the primary. Used in the event loop."""
@@ -79,21 +100,21 @@ class Standby:
     lag: Callable[[str], float]  # returns how many seconds LiteFS on a node is behind
 
     def __post_init__(self) -> None:
-        self._changed = asyncio.Event()
-        self._is_waiting = False  # for the next standbys to receive everything
-        self._has_best_standbys = False
+        self._changed = asyncio.Event()  # wakes the task of `run`, also in `_wait_for_everything`
+        self._is_waiting = False  # True in `_wait_for_everything`, which needs each report
+        # The results of the last `_choose`.
+        self._has_best_standbys = False  # True if the first choice is in the record, so that checks can be rare
         self._awaited: tuple[str, ...] = ()  # for Hello.awaited
-        # The times since which these conditions have been true, or infinity.
-        self._better_since = math.inf  # a node is better than a standby
-        self._reading_since = math.inf  # a further standby is needed, and only waits for its readers
-        self._missing_since = math.inf  # there is no standby
+        self._better_node = _Stopwatch()  # a node is better than a standby
+        self._reading_node = _Stopwatch()  # a further standby is needed, and only waits for its readers
+        self._no_standby = _Stopwatch()
 
     def begin(self, grant: int) -> None:
         """Begin a grant. Call this before LiteFS becomes the primary, and with 0 once the lease is lost."""
         if grant == self.confirmations.grant:
             return
         self.member.tell(unawaited=(), awaited=())
-        self._missing_since = math.inf
+        self._no_standby.reset()
         self.confirmations.begin(grant)
         self.on_change()
 
@@ -128,6 +149,7 @@ class Standby:
             await wait_for_event(self._changed, self._seconds_until_check())
             self._changed.clear()
             if confirmations.grant:
+                # Publish before and after the choice, which can take a while and change the record.
                 confirmations.publish_all()
                 await self._choose()
                 confirmations.publish_all()
@@ -153,31 +175,37 @@ class Standby:
 
     async def _choose(self) -> None:
         """Change the record if other nodes have to be the standbys, or none can be."""
-        record = self.confirmations.records()[0]
+        record = self.confirmations.valid_record()
         candidates = self._update_ranking(record)
-        names = list(candidates)
-        count = self.member.layout.standby_count
         self._has_best_standbys = False
         self._awaited = ()
+        # Try the best nodes. Each failure removes at least one of them.
+        names = list(candidates)
+        count = self.member.layout.standby_count
         while names:
-            if self._lacks_reading_node(names, candidates):
-                self._reading_since = min(self._reading_since, monotonic())
-                if monotonic() < self._reading_since + _READERS_TIMEOUT:
-                    break
-            else:
-                self._reading_since = math.inf
+            is_worth_waiting = self._update_wait_for_readers(names, candidates)
+            if is_worth_waiting:
+                break
             try:
                 await self._enter({name: candidates[name] for name in names[:count]})
             except _EntryFailed as failure:
                 names = [name for name in names if name not in failure.nodes]
                 continue
-            self._missing_since = math.inf
+            self._no_standby.reset()
             self.confirmations.is_refusing = False
-            is_first_choice = len(names) == len(candidates) and self._better_since == math.inf
-            # A change of the standbys takes time, in which events can get lost.
-            self._has_best_standbys = is_first_choice and self.confirmations.records()[0] is record
+            is_first_choice = len(names) == len(candidates) and not self._better_node.is_running
+            # After a change, check again soon: `_wait_for_everything` may have used up an event.
+            self._has_best_standbys = is_first_choice and self.confirmations.valid_record() is record
             return
         await self._handle_missing_standby(candidates, besides=names)
+
+    def _update_wait_for_readers(self, names: Collection[str], candidates: Mapping[str, str]) -> bool:
+        """Return True while it is better to wait for a node's readers than to continue with too few standbys."""
+        if not self._lacks_reading_node(names, candidates):
+            self._reading_node.reset()
+            return False
+        self._reading_node.start()
+        return not self._reading_node.has_run_for(_READERS_TIMEOUT)
 
     def _is_any_reading(self, besides: Collection[str]) -> bool:
         """Return True if another node could be a standby once its running reads have ended."""
@@ -187,6 +215,7 @@ class Standby:
 
     def _lacks_reading_node(self, names: Collection[str], candidates: Mapping[str, str]) -> bool:
         """Return True if these nodes are too few, commits wait anyway, and another node only waits for its readers."""
+        # Commits wait if a required node is not among those that are receiving.
         do_commits_wait = not self.confirmations.required().issubset(candidates.items())
         return len(names) < self.member.layout.standby_count and do_commits_wait and self._is_any_reading(names)
 
@@ -196,14 +225,14 @@ class Standby:
         The time does not count while such a node waits for its readers. They are canceled if they take long.
         """
         confirmations = self.confirmations
-        now = monotonic()
         records = confirmations.records()
         expected = confirmations.expected_nodes()
         if confirmations.is_strict or confirmations.needs_others():
             self._awaited = tuple(expected)
-        if self._missing_since == math.inf or (self._is_any_reading(besides) and confirmations.needs_others()):
-            self._missing_since = now
-        if (candidates or expected) and now < self._missing_since + self.member.times.ttl:
+        if self._is_any_reading(besides) and confirmations.needs_others():
+            self._no_standby.reset()
+        self._no_standby.start()
+        if (candidates or expected) and not self._no_standby.has_run_for(self.member.times.ttl):
             return
         if confirmations.is_strict:
             if not confirmations.is_refusing:
@@ -213,16 +242,31 @@ class Standby:
             await self._replace_record({})
 
     def _update_ranking(self, record: InSync) -> dict[str, str]:
-        """Return the spool's id of each node that is receiving, the best standby first. Update `_better_since`.
+        """Return the spool's id of each node that is receiving, the best standby first. Update `_better_node`.
 
         A long read on a node delays a failover, and LiteFS lets the primary send only 4 MB ahead. A slow disk delays
         each commit. So nodes with neither come first. Of these, the standbys remain until another node has been clearly
         better for a while.
         """
+        reports = self.confirmations.reports
+        names = self._sort_receiving_nodes(record)
+        prompt = [name for name in names if self.lag(name) < _MAX_LAG and not reports[name].has_slow_disk]
+        better = replace_worse(self.member.layout, self.member.name, prompt)
+        if better == prompt:
+            self._better_node.reset()
+        else:
+            self._better_node.start()
+        first = better if self._better_node.has_run_for(_LASTING) else prompt
+        slow = [name for name in names if name not in prompt]
+        return {name: reports[name].id for name in (*first, *slow)}
+
+    def _sort_receiving_nodes(self, record: InSync) -> list[str]:
+        """Return the nodes that could be standbys now: the present ones first, then by priority and distance."""
         now = monotonic()
         member = self.member
         layout = member.layout
         reports = self.confirmations.reports
+        # A node declines the role by sending no `copies`.
         willing = {name for name, hello in member.peers.items() if hello.copies is not None}
         names = [
             name
@@ -238,13 +282,7 @@ class Standby:
             nearness = 0.0 if distance < FAR / 2 else -distance
             return is_standby, layout.priority(name), nearness, txids, name
 
-        names.sort(key=rank, reverse=True)
-        prompt = [name for name in names if self.lag(name) < _MAX_LAG and not reports[name].has_slow_disk]
-        better = replace_worse(layout, member.name, prompt)
-        self._better_since = math.inf if better == prompt else min(self._better_since, now)
-        first = better if now >= self._better_since + _LASTING else prompt
-        # A name keeps its first place in the dict, so the nodes that lag come last.
-        return {name: reports[name].id for name in (*first, *names)}
+        return sorted(names, key=rank, reverse=True)
 
     async def _enter(self, standbys: dict[str, str]) -> None:
         """Make these nodes the standbys. The values are their spools' ids. Raise _EntryFailed.
@@ -290,9 +328,10 @@ class Standby:
         """Return this node's current positions, once these nodes have received them. Raise _EntryFailed."""
         own = await asyncio.to_thread(self.read_positions)
         if own is None:
+            # LiteFS does not answer. Only standbys that need not catch up can continue, with the old positions.
             if nodes:
                 raise _EntryFailed(nodes)
-            return parse_positions(self.confirmations.records()[0].settled)
+            return parse_positions(self.confirmations.valid_record().settled)
         layout = self.member.layout
         distance = max((layout.distance(self.member.name, name, 0.0) for name in nodes), default=0.0)
         until = monotonic() + _ENTRY_TIMEOUT + 2 * distance
@@ -317,7 +356,7 @@ class Standby:
         """Return the part of this node's positions that these nodes have received."""
         reports = self.confirmations.reports
         if any(name not in reports for name in names):
-            return parse_positions(self.confirmations.records()[0].settled)
+            return parse_positions(self.confirmations.valid_record().settled)
         found = [own, *(reports[name].positions for name in names)]
         common = {}
         for database in own:
