@@ -82,9 +82,10 @@ class _Protocol(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
         self._reader.feed_data(self._read[:nbytes])
 
 
-async def open_connection(
+async def _open_streams(
     open_with: Callable[[Callable[[], _Protocol]], Awaitable[tuple[Any, _Protocol]]],
 ) -> Connection:
+    """Return a connection with this module's reader. `open_with` calls a method of the loop with a protocol factory."""
     loop = asyncio.get_running_loop()
     reader = Reader(CHUNK, loop)
     transport, protocol = await open_with(lambda: _Protocol(reader))
@@ -94,13 +95,19 @@ async def open_connection(
 async def accept(accepted: socket.socket, **tls: Any) -> Connection:
     """Return the streams of an accepted connection. Raise OSError."""
     loop = asyncio.get_running_loop()
-    return await open_connection(lambda protocol: loop.connect_accepted_socket(protocol, accepted, **tls))
+    return await _open_streams(lambda protocol: loop.connect_accepted_socket(protocol, accepted, **tls))
 
 
 async def connect(host: str, port: int, **tls: Any) -> Connection:
     """Connect to this address. Raise OSError."""
     loop = asyncio.get_running_loop()
-    return await open_connection(lambda protocol: loop.create_connection(protocol, host, port, **tls))
+    return await _open_streams(lambda protocol: loop.create_connection(protocol, host, port, **tls))
+
+
+async def connect_unix(address: str) -> Connection:
+    """Connect to a Unix socket. Raise OSError."""
+    loop = asyncio.get_running_loop()
+    return await _open_streams(lambda protocol: loop.create_unix_connection(protocol, address))
 
 
 async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) -> Connection:

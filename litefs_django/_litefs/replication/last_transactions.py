@@ -30,10 +30,9 @@ MAX_SIZE = 32 << 20
 # Seconds that a replica waits for its LiteFS to store what it has received, and between two checks.
 _STORE_TIMEOUT = 0.3
 _PAUSE = 0.01
-# Seconds to send the files, to wait for readers, and for LiteFS to apply one file.
-_SEND_TIMEOUT = 5.0
-_LOCK_TIMEOUT = LONG_READ
-_APPLY_TIMEOUT = 10.0
+_SEND_TIMEOUT = 5.0  # seconds to send the files
+_LOCK_TIMEOUT = LONG_READ  # seconds to wait for readers
+_APPLY_TIMEOUT = 10.0  # seconds for LiteFS to apply one file
 # Seconds in which LiteFS notices that a request for its lock was given up.
 _LOCK_DELAY = 0.25
 
@@ -44,7 +43,7 @@ async def serve(
     """Answer `fetch`.
 
     `history` returns the number of the last grant whose history this node's databases share. After a restart of all
-    nodes there is none, so they compare `UnreplicatedSaver.last_followed` instead.
+    nodes there is none, and the request has the grant 0. Then they compare `UnreplicatedSaver.last_followed` instead.
     """
     async with asyncio.timeout(_SEND_TIMEOUT):
         request = json.loads(await peer.reader.readuntil(b"\n"))
@@ -109,14 +108,15 @@ async def fetch(
     Call this only while LiteFS waits for the lease. Errors are logged: the failover is correct without this.
     """
     request = {"grant": grant, "positions": format_positions(positions), "txids": txids}
-    until = time.monotonic() + timeout
+    # The download may take `timeout` seconds, and applying the files as long again.
+    until = time.monotonic() + 2 * timeout
     try:
         async with asyncio.timeout(timeout):
             if grant == 0:
                 request["followed"] = await asyncio.to_thread(followed)
             files = await _download(await connect(node), request)
         for database in positions.keys() & files.keys():
-            apply = partial(apply_files, litefs_url, readers_file, database, files[database], until + timeout)
+            apply = partial(apply_files, litefs_url, readers_file, database, files[database], until)
             count = await asyncio.to_thread(apply)
             logger.info("Fetched %d missing transaction(s) of %s from %s before taking over", count, database, node)
     except (OSError, EOFError, ValueError, TypeError, LiteFSApiError) as error:
@@ -143,7 +143,7 @@ def apply_files(litefs_url: str, readers_file: ReadersFile, database: str, files
     Call this only while LiteFS waits for the lease.
     """
     litefs = LiteFSClient(litefs_url, _APPLY_TIMEOUT)
-    lock_id = 1 + secrets.randbits(62)
+    lock_id = 1 + secrets.randbits(62)  # LiteFS needs a signed 64-bit number above 0
     began = time.monotonic()
     count = 0
     is_applying = False

@@ -19,9 +19,13 @@ from litefs_django._litefs.replication.pending_transactions import PendingTransa
 from litefs_django._litefs.system.readers_file import ReadersFile
 from litefs_django._litefs.system.threads import Loop
 
-# Seconds between two requests. Each takes LiteFS about a millisecond.
+# Seconds between two checks while LiteFS has to be asked, at least and at most. Each takes it about a millisecond.
 _SHORTEST = 0.02
 _LONGEST = 0.5
+# In between, the pause is this share of the time since the last event: a node can be without a primary for hours.
+_SHARE = 0.1
+_SHARE_WHILE_WAITING = 0.01
+# Seconds between two checks at other times: while transactions arrive, and while only an event can start a wait.
 _WITH_TRANSACTIONS = 0.3
 _IDLE = 3600.0
 # Report a wait for this many seconds after its end. The next one often follows, such as for a transaction.
@@ -47,9 +51,9 @@ class LockWatch:
     on_result: Callable[[bool], None] = lambda is_waiting: None  # gets True while LiteFS waits; runs in the thread
 
     def __post_init__(self) -> None:
-        self._woken_at = 0.0
-        self._waited_at = -math.inf
-        self._applied_count = 0
+        self._woken_at = 0.0  # the time of the last event; any thread sets it
+        self._waited_at = -math.inf  # when LiteFS was last found waiting
+        self._applied_count = 0  # `pending.applied_count` at the last `_watch_transactions`
         self._loop = Loop("lock-watch", self._check, _SHORTEST)
 
     def start(self) -> None:
@@ -74,30 +78,31 @@ class LockWatch:
         # Open the file each time, because the supervisor replaces one that was removed.
         readers_file = ReadersFile(self.run_path)
         readers_file.set_urgent(need is Need.URGENT)
-        is_watching = need is Need.URGENT or self.pending.is_between_primaries
-        if is_watching:
-            is_waiting = need is not Need.NONE and _ask(self.litefs.waits_for_readers)
-        else:
-            is_watching = self.pending.may_miss_wait
+        if need is Need.URGENT or self.pending.is_between_primaries:
+            self._record_answer(is_waiting=need is not Need.NONE and _ask(self.litefs.waits_for_readers))
+        elif self.pending.may_miss_wait:
             # Other waits do not count: LiteFS may just have failed to reach a dead primary.
-            is_waiting = is_watching and _ask(self.litefs.waits_to_apply)
+            self._record_answer(is_waiting=_ask(self.litefs.waits_to_apply))
+        else:
+            # The pending transactions show each wait.
+            self.pending.set_blocked(False)
+            self.on_result(False)
+            self._watch_transactions(readers_file)
+
+    def _record_answer(self, *, is_waiting: bool) -> None:
         self.pending.set_blocked(is_waiting)
         if is_waiting:
             self._waited_at = time.monotonic()
-        self.on_result(is_watching and time.monotonic() < self._waited_at + _AFTERMATH)
-        if is_watching:
-            # The pause is a share of the time since the last event: a node can be without a primary for hours.
-            elapsed = time.monotonic() - self._woken_at
-            share = 0.01 if is_waiting else 0.1
-            self._loop.interval = min(max(_SHORTEST, share * elapsed), _LONGEST)
-        else:
-            self._watch_transactions(readers_file)
+        self.on_result(time.monotonic() < self._waited_at + _AFTERMATH)
+        elapsed = time.monotonic() - self._woken_at
+        share = _SHARE_WHILE_WAITING if is_waiting else _SHARE
+        self._loop.interval = min(max(_SHORTEST, share * elapsed), _LONGEST)
 
     def _watch_transactions(self, readers_file: ReadersFile) -> None:
         """Skip the long pause of reads while LiteFS applies one large transaction, or hangs."""
         has_applied = self.pending.applied_count != self._applied_count
         self._applied_count = self.pending.applied_count
-        # From here on, a new wait wakes this thread.
+        # Set this before reading the wait. One that begins later then wakes this thread (`_wake_if_idle`).
         self._loop.interval = _IDLE
         waited = self.pending.seconds_waited()
         if has_applied or waited:

@@ -31,21 +31,26 @@ class LiteFSRole(Enum):
 
 
 class PendingTransactions:
-    """The transactions that LiteFS has received but not applied. Thread-safe. events.py reports what LiteFS does.
+    """The transactions that LiteFS has received but not applied.
+
+    Three threads report here. The `Source` calls `add` and `set_connected`, LockWatch calls `set_blocked`, and
+    OwnEvents reports what LiteFS has done. Any thread may read.
 
     `publish` writes `waiting_since`. `on_change` is called after the role or the connection may have changed, and
     `on_wait` with each event during a wait. All three run in any thread.
     """
 
     def __init__(self, publish: Callable[[int], None], source: Source) -> None:
-        self.role = LiteFSRole.UNKNOWN
-        self.applied_count = 0
         self.on_change: Callable[[], None] = lambda: None
         self.on_wait: Callable[[], None] = lambda: None
         self._publish = publish
         self._source = source
-        self._recent = RecentPositions()
-        self._lock = threading.RLock()  # for changes of the following attributes
+        # Only OwnEvents writes these. It also sets `role` from the event loop, which is one atomic assignment.
+        self.role = LiteFSRole.UNKNOWN
+        self.applied_count = 0
+        self._recent = RecentPositions()  # applied in the current stream
+        # Changes of the following attributes need the lock.
+        self._lock = threading.RLock()
         self._is_connected = False
         self._is_blocked = False
         self._waiting: dict[str, int] = {}  # the last TXID of each database
@@ -113,7 +118,11 @@ class PendingTransactions:
         with self._lock:
             self._applied = {name: position.txid for name, position in positions.items()}
             # A new stream can bring its first transactions before this event is read.
-            self._waiting = {name: txid for name, txid in self._waiting.items() if txid > self._applied.get(name, txid)}
+            self._waiting = {
+                name: txid
+                for name, txid in self._waiting.items()
+                if name in self._applied and txid > self._applied[name]
+            }
             self._update()
 
     def has_applied(self, database: str, position: Position) -> bool:
@@ -129,7 +138,7 @@ class PendingTransactions:
         return self._since != 0 and boottime_ns() > self._since + age
 
     def _update(self) -> None:
-        """Publish the state. The caller holds the lock."""
+        """Publish the state. A wait without a start begins now. The caller holds the lock."""
         if self._waiting or self._is_blocked:
             self._since = self._since or boottime_ns()
             self._publish(self._since)
@@ -137,6 +146,7 @@ class PendingTransactions:
         else:
             self._since = 0
             self._arrivals.clear()
+            # Without a connection, a transaction could arrive unnoticed. The node file has 0 for "unknown".
             self._publish(NOT_WAITING if self._is_connected else 0)
 
     def _remove(self, database: str, txid: int) -> None:
@@ -146,7 +156,8 @@ class PendingTransactions:
             if database in self._waiting and txid >= self._waiting[database]:
                 del self._waiting[database]
             # Under steady writes, some transaction is always waiting, although LiteFS keeps up.
-            is_prompt = boottime_ns() < self._arrivals.pop((database, txid), 0) + _PROMPT_NS
+            arrived_at = self._arrivals.pop((database, txid), None)
+            is_prompt = arrived_at is not None and boottime_ns() < arrived_at + _PROMPT_NS
             if self._is_older(_STEADY_NS if is_prompt else _BACKLOG_NS):
                 self._since = 0
             self._update()

@@ -3,6 +3,11 @@
 There is a loopback address for each other node. A connection to it is forwarded to that node's LiteFS while the
 node holds the lease. Other nodes may also send requests to this node's LiteFS (local_litefs.py) and supervisor
 (`CONTROL_REQUESTS`). DESIGN.md has the invariants.
+
+A stream passes two relays, and each has an *asking* and an *answering* connection:
+
+    on the replica:   its LiteFS (asking) --> `_serve_litefs` --> the holder's relay (answering)
+    on the holder:    the replica's relay (asking) --> `_serve_peer` --> its LiteFS (answering)
 """
 
 from __future__ import annotations
@@ -26,8 +31,8 @@ from litefs_django._litefs.replication.connection import (
     Connection,
     accept,
     connect_by_name,
+    connect_unix,
     detect_dead_peer,
-    open_connection,
     wait_until_readable,
 )
 from litefs_django._litefs.replication.local_litefs import LocalLiteFS
@@ -59,8 +64,9 @@ CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "sta
 
 # Seconds until LiteFS may retry a node that cannot be reached.
 _UNREACHABLE = 0.5
-# Seconds between two equal warnings, and until the next attempt to accept a connection.
+# Seconds between two equal warnings.
 _WARNING_INTERVAL = 30.0
+# Seconds until the next attempt to accept a connection.
 _RETRY = 0.1
 
 # Called with an accepted connection and the address of its client.
@@ -75,7 +81,7 @@ class Relay:
     nodes: Mapping[str, str]  # the address of each node's relay: "host:port", IPv6 without brackets
     litefs: tuple[str, int]  # the host and the port of this node's LiteFS
     control: Path  # the control socket of its supervisor
-    holds: Callable[[str], bool]  # returns True if the node holds the lease
+    holds: Callable[[str], bool]  # returns True if the node holds the lease, and this one may replicate from it
     serve_raft: Callable[[str, Reader, asyncio.StreamWriter], Awaitable[None]]  # serves a node's connection to its end
     services: Mapping[str, Callable[[Connection], Awaitable[None]]] = field(default_factory=dict)  # further protocols
     observe: Callable[[], ConnectionObserver] | None = None  # called for each connection to another node's LiteFS
@@ -92,10 +98,11 @@ class Relay:
         self._handlers = {API: self._own_litefs.serve_api, CONTROL: self._serve_control, **self.services}
         self._listeners: list[socket.socket] = []
         self._tasks = BackgroundTasks()
-        self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in self.nodes}
+        # These three have the tasks that serve connections. Canceling a task closes its connection.
+        self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in self.nodes}  # by holder
         self._followers: dict[str | None, asyncio.Task[None]] = {}  # the last stream of each node to this one
-        self._unverified: dict[asyncio.Task[None], None] = {}  # the oldest first
-        self._next_warnings: dict[str, float] = {}
+        self._unverified: dict[asyncio.Task[None], None] = {}  # without a token so far; the oldest first
+        self._next_warnings: dict[str, float] = {}  # by message
 
     async def start(self) -> None:
         """Start to listen. Raise SupervisorError if that is impossible."""
@@ -236,6 +243,7 @@ class Relay:
                 self._warn("Refused a connection from %s. SECRET must be the same on all nodes.", address)
                 accepted.send(_ACCESS_DENIED)
         except (OSError, asyncio.CancelledError):
+            # Also after a cancellation, so that the caller closes the socket.
             pass
         finally:
             self._unverified.pop(task, None)
@@ -248,12 +256,10 @@ class Relay:
         if json.loads(line)["request"] not in CONTROL_REQUESTS:
             return
         with address_of(self.control) as (address, _):
-            control = await open_connection(
-                lambda protocol: asyncio.get_running_loop().create_unix_connection(protocol, address)
-            )
+            control = await connect_unix(address)
         with control:
             control.writer.write(line)
-            await self._carry(CONTROL, peer, control)
+            await self._carry(CONTROL, self._pump(peer, control), self._pump(control, peer))
 
     async def _dial_spare(self, node: str) -> Connection:
         async with asyncio.timeout(self.silence):
@@ -312,11 +318,14 @@ class Relay:
             observer = FirstFrame(partial(self._replace_stream, asking.node, asyncio.current_task()))
         elif self.observe is not None:
             observer = self.observe()
+            # Keep reading while LiteFS waits for readers, so that this node can confirm what the primary has sent.
             asking.writer.transport.set_write_buffer_limits(WINDOW)
         try:
             # The lease may have changed while this node was connecting.
             if self.holds(holder):
-                await self._carry(holder, asking, answering, observer)
+                requests = self._pump(asking, answering)
+                responses = self._pump_responses(holder, answering, asking, observer)
+                await self._carry(holder, requests, responses)
         finally:
             answering.cut()
             if observer is not None:
@@ -332,28 +341,39 @@ class Relay:
             previous.cancel()
         self._followers[node] = task
 
-    async def _carry(
-        self, holder: str, asking: Connection, answering: Connection, observer: ConnectionObserver | None = None
-    ) -> None:
-        """Forward data until one side ends the stream, or the answering side stops responding."""
+    async def _carry(self, name: str, *directions: Coroutine[Any, Any, None]) -> None:
+        """Run both directions until they have ended, or one fails. The log calls the answering side `name`."""
         try:
             async with asyncio.TaskGroup() as both:
-                both.create_task(self._pump(asking, answering))
-                both.create_task(self._pump(answering, asking, observer, is_own=holder == self._name))
+                for direction in directions:
+                    both.create_task(direction)
         except* TimeoutError:
-            self._warn("Cut a stream from %s: no response for %g s.", holder, self.silence)
+            self._warn("Cut a stream from %s: no response for %g s.", name, self.silence)
         except* (OSError, EOFError):
             pass  # one side has disconnected
 
-    async def _pump(
-        self, source: Connection, sink: Connection, observer: ConnectionObserver | None = None, *, is_own: bool = False
+    async def _pump(self, source: Connection, sink: Connection) -> None:
+        """Forward the source's data until its end, then close the sink."""
+        await pump(source.reader, sink.writer)
+        await self._finish(sink)
+
+    async def _pump_responses(
+        self, holder: str, answering: Connection, asking: Connection, observer: ConnectionObserver | None
     ) -> None:
-        """Forward the source's data until its end, then close the sink. `is_own`: the source is this node's LiteFS."""
-        read = partial(self._own_litefs.read_stream, source.reader) if is_own else None
-        await pump(source.reader, sink.writer, observer, read)
-        if observer is not None and not is_own:
-            # `_deliver_rest` ends the other direction.
-            raise EOFError
+        """Forward the data of the holder's LiteFS until its end."""
+        if holder == self._name:
+            # Only the holder's own relay can tell a busy LiteFS from one that hangs (DESIGN.md, invariant 3).
+            await pump(
+                answering.reader, asking.writer, observer, partial(self._own_litefs.read_stream, answering.reader)
+            )
+        else:
+            await pump(answering.reader, asking.writer, observer)
+            if observer is not None:
+                # This node may have confirmed the data. End both directions, and leave the closing to `_deliver_rest`.
+                raise EOFError
+        await self._finish(asking)
+
+    async def _finish(self, sink: Connection) -> None:
         async with asyncio.timeout(self.silence):
             await sink.finish()
 

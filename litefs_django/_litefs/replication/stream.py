@@ -150,7 +150,7 @@ class _Body:
         while True:
             frame_type = int.from_bytes((yield 4))
             if frame_type == _TRANSACTION:
-                yield 8
+                yield 8  # the size of the file, which its chunks show, too
                 name = yield from _read_text()
                 yield from self._read_transaction(name.decode())
             elif frame_type == _READY:
@@ -159,12 +159,12 @@ class _Body:
                 name = yield from _read_text()
                 self._observer.on_missing(name.decode())
             elif frame_type == _HANDOFF:
-                yield from _read_text()
+                yield from _read_text()  # the lease's session
             elif frame_type == _BACKED_UP:
-                yield 8
-                yield from _read_text()
+                yield 8  # the last TXID in LiteFS's own backup
+                yield from _read_text()  # the database
             elif frame_type == _HEARTBEAT:
-                yield 8
+                yield 8  # the primary's time
             elif frame_type != _END:
                 return
 
@@ -174,6 +174,7 @@ class _Body:
         tail = b""
         parts: list[bytes] = []
         total = 0
+        # Each chunk follows its size. The head and the trailer can span several chunks.
         while size := int.from_bytes((yield 2)):
             part = yield size
             total += size

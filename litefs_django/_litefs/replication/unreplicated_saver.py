@@ -68,11 +68,11 @@ class UnreplicatedSaver:
         self._incomplete = directory / INCOMPLETE
         self._nodes = nodes
         self._publish_history = publish_history
-        self._allowed_grant = 0
-        self._last_grant = 0
-        self._is_litefs_waiting = asyncio.Event()
+        self._last_grant = 0  # the one whose steps were begun last; the disk's thread reads it
+        self._allowed_grant = 0  # the last one for which the saving is done
+        self._is_litefs_waiting = asyncio.Event()  # set once LiteFS has tried to replicate in the last grant
         self._tasks = BackgroundTasks()
-        self._logged: list[unreplicated.UnreplicatedTransactions] = []
+        self._logged: list[unreplicated.UnreplicatedTransactions] = []  # so that each is logged once
         # One thread: files saved for an earlier grant, whose task was canceled, are complete before they are compared.
         self._disk = ThreadPoolExecutor(1, "litefs-unreplicated")
 
@@ -134,6 +134,7 @@ class UnreplicatedSaver:
             await self._on_disk(self._copy_databases, saved, lease.grant)
         needs_comparison = await self._on_disk(self._finish, lease)
         if not saved:
+            # The holder has all that this node has. Otherwise, that is true only after the comparison.
             self._publish_history(lease.grant)
         self._allowed_grant = lease.grant
         if needs_comparison:
@@ -163,22 +164,32 @@ class UnreplicatedSaver:
         """Save what may be unreplicated. Return the last saved transaction of each database that has any."""
         files = all_ltx_files(self._data_path)
         if not any(ltx.last for ltx in files.values()):
+            # This node has no data. It must not become the primary with only a part of the databases.
             write_atomically(self._incomplete, "")
         own = self._read_own_start()
         followed = self._read_followed()
         if own is not None:
-            # Without a log on disk the grants count from 0 again once all nodes have restarted.
-            has_restarted = lease.grant <= own.grants
-            others = [start for start in starts if start.node != self._name]
-            later = [start for start in others if start.grant > own.grants or has_restarted]
+            later = self._starts_since_own(own, lease, starts)
         elif followed == _as_followed(lease):
+            # This process has restarted, and all transactions are from the same holder.
             return []
         else:
+            # A replica can be ahead of any primary after the one that it followed.
             last = followed.get("grant", lease.grant)
             later = [start for start in starts if start.grant == lease.grant or last < start.grant < lease.grant]
         later_starts = [parse_positions(start.positions) for start in later]
         shared = unreplicated.last_shared_txids(files, own.positions if own else None, later_starts)
         return unreplicated.save(self._data_path, files, shared)
+
+    def _starts_since_own(
+        self, own: _OwnStart, lease: HeldLease, starts: tuple[StartPositions, ...]
+    ) -> list[StartPositions]:
+        """Return the starts of the other nodes that have been the primary since this one."""
+        others = [start for start in starts if start.node != self._name]
+        if lease.grant <= own.grants:
+            # All nodes have restarted, and count the grants from 0 again. So each start is a later one.
+            return others
+        return [start for start in others if start.grant > own.grants]
 
     def _copy_databases(self, saved: list[Path], grant: int) -> None:
         """Copy each database into the directory of its saved transactions. Stop if another grant begins."""
@@ -225,6 +236,7 @@ class UnreplicatedSaver:
 
     async def _compare(self, holder: str) -> None:
         """Delete the saved transactions that the cluster has, once that can be decided, and log the others."""
+        # Each call of `_find_copies` continues with what the last one has put into these two.
         targets: dict[str, Position] = {}
         copies: set[str] = set()
         pause = _RETRY
@@ -258,11 +270,14 @@ class UnreplicatedSaver:
             there = theirs.positions()
             for name in there.keys() - copies:
                 txid = here[name].txid if name in here else 0
-                if name in targets and targets[name].txid > txid:
+                target = targets.get(name)
+                if target is not None and target.txid > txid:
+                    # LiteFS has not reached the target yet.
                     continue
-                if name in targets and history_contains(self._data_path, name, targets[name]):
+                if target is not None and history_contains(self._data_path, name, target):
                     copies.add(name)
                 elif there[name].txid >= txid:
+                    # This is the first target, or no file has shown the last one: a snapshot may have skipped it.
                     targets[name] = there[name]
         except (LiteFSApiError, OSError):
             return False
