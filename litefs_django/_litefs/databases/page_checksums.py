@@ -48,12 +48,17 @@ def page_checksum(number: int, page: bytes) -> int:
 
 @cache
 def _steps(page_size: int) -> list[tuple[int, int, int, int]]:
-    """Return the steps of the division. If s is a power of two, x^64s = x^4s + x^3s + x^s + 1."""
+    """Return the steps of the division: the bits to remove, their mask, the scale s, and the shift of their remainder.
+
+    If s is a power of two, x^64s = x^4s + x^3s + x^s + 1, which is (x^s + 1)(x^3s + 1). So a step removes the lowest
+    bits, multiplies them by these two factors, and adds the product 60s bits higher. It can remove up to 60s bits, or
+    the product would overlap them, and must leave 64s. Each step takes the scale with which it removes the most.
+    """
     steps = []
-    length = 8 * (4 + page_size) + 64
+    length = 8 * (4 + page_size) + 64  # bits: the page's number, the page, and the CRC
     while length > 64:
-        options = [(min(60 << power, length - (64 << power)), 1 << power) for power in range(length.bit_length())]
-        bits, scale = max(options)
+        scales = [1 << power for power in range(length.bit_length())]
+        bits, scale = max((min(60 * scale, length - 64 * scale), scale) for scale in scales)
         steps.append((bits, (1 << bits) - 1, scale, 60 * scale - bits))
         length -= bits
     return steps

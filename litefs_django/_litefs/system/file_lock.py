@@ -162,9 +162,10 @@ class _Waiter:
     def __init__(self, file: _File) -> None:
         # A copy, because the owner may close its file while the helper thread blocks on this one.
         self.file = _File(os.dup(file.descriptor))
+        # At most one of these two becomes True, with the queue's lock.
         self.is_granted = False
         self.has_given_up = False
-        self.error: OSError | None = None
+        self.error: OSError | None = None  # of the helper thread's flock()
         self.wake = threading.Lock()
         self.wake.acquire()
 
