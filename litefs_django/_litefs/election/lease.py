@@ -88,8 +88,8 @@ class LeaseService:
     on_grant: Callable[[int], None] = lambda grant: None  # gets this node's grant, or 0, before each `publish_deadline`
 
     def __post_init__(self) -> None:
-        # The last confirmed lease. The state may have ended it since, which `local_lease` checks.
-        self._local_lease: LocalLease | None = None
+        # The lease whose deadline is in the node file. The state may have ended it since, which `local_lease` checks.
+        self.published_lease: LocalLease | None = None
         self._holder: tuple[str, int] | None = None  # node and grant at the last call of `on_change`
         self._has_caught_up = False  # False while this new process may still be applying past grants
         self._cluster_id = ""  # the id that LiteFS has read last
@@ -102,7 +102,7 @@ class LeaseService:
     @property
     def local_lease(self) -> LocalLease | None:
         """The lease of this node; None if it does not hold the lease."""
-        lease = self._local_lease
+        lease = self.published_lease
         return lease if lease and self.member.state.holds(lease.session, lease.grant) else None
 
     def on_change(self) -> None:
@@ -110,8 +110,8 @@ class LeaseService:
         self.candidacy.on_change()
         lease = self.member.state.lease
         self._cut_past_replication(lease)
-        if self._local_lease is not None and self.local_lease is None:
-            self._local_lease = None
+        if self.published_lease is not None and self.local_lease is None:
+            self.published_lease = None
             self._publish(0.0)
         if lease is None:
             return
@@ -119,7 +119,7 @@ class LeaseService:
             # Until the state is current, the deadline of the previous lease process may still be valid.
             if self._has_caught_up:
                 self._publish(0.0)
-        elif lease.session in self._ended and self._local_lease is None:
+        elif lease.session in self._ended and self.published_lease is None:
             # The acquire was committed after LiteFS had been refused. (A lease that LiteFS has held is released by
             # LiteFS itself, which may acknowledge writes until then.)
             self._tasks.start(self._propose_release(lease))
@@ -272,7 +272,7 @@ class LeaseService:
         return now() <= until
 
     def _hold(self, local_lease: LocalLease) -> None:
-        self._local_lease = local_lease
+        self.published_lease = local_lease
         # The lease may have ended since it was confirmed. `on_change` has then cleared the deadline already.
         if self.local_lease is not None:
             self.member.own_deadline = local_lease.deadline

@@ -32,7 +32,8 @@ class PauseGuard:
     @property
     def is_confirmed(self) -> bool:
         """False until a renewal that was proposed after the sign is committed, or the lease is lost."""
-        lease = self._lease.local_lease
+        # Not `local_lease`: it ends before the deadline is cleared, and waiting commits would return in between.
+        lease = self._lease.published_lease
         if lease is None:
             return True
         proposed_at = lease.deadline - self._member.times.ttl

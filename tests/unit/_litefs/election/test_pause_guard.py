@@ -66,6 +66,21 @@ async def test_lost_role(lease: LeaseService, member: FakeMember) -> None:
     assert check.is_confirmed, "there is nothing to confirm"
 
 
+async def test_a_lost_role_is_unconfirmed_until_its_deadline_is_cleared(
+    lease: LeaseService, member: FakeMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The heartbeat can run between the Raft step and `on_change`. A waiting commit would then be acknowledged."""
+    check = await start(lease, member, "web2", "web3")
+    await disconnect(check, member)
+    assert member.state.lease is not None
+    monkeypatch.setattr(member, "on_change", lambda: None)
+    member.apply(Expire(session="s1", grant=1, renewals=member.state.lease.renewals))
+    assert member.published[-1] > 0
+    assert not check.is_confirmed
+    lease.on_change()
+    assert check.is_confirmed
+
+
 @pytest.mark.parametrize("others", [(), ("web2",), ("web2", "web3")])
 async def test_a_minority_that_disconnects_has_no_effect(
     lease: LeaseService, member: FakeMember, others: tuple[str, ...]
