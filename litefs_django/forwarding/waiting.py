@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.forwarding import turns
@@ -191,7 +191,7 @@ class Wait:
             self._turn = None
 
 
-@dataclass
+@dataclass(eq=False)
 class OldPrimaryTimeout:
     """Decides when a request stops waiting for a former primary. Call it repeatedly; it returns True to give up.
 
@@ -202,7 +202,7 @@ class OldPrimaryTimeout:
 
     has_successor: Callable[[], bool]
     has_reacted: Callable[[float], bool] | None = None
-    _since: float | None = None
+    _since: float | None = field(default=None, init=False)
 
     def __call__(self) -> bool:
         if not self.has_successor():

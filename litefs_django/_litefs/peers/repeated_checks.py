@@ -29,13 +29,13 @@ class Answer(NamedTuple):
 class RepeatedChecks:
     """Requests the health checks of one node. Thread-safe.
 
-    With `checks_port`, a request also fails if the node accepts no new connection.
+    With `should_check_port`, a request also fails if the node accepts no new connection.
     """
 
-    def __init__(self, url: str, identity: Identity | None, *, checks_port: bool = False) -> None:
+    def __init__(self, url: str, identity: Identity | None, *, should_check_port: bool = False) -> None:
         self._url = url
         self._identity = identity
-        self._checks_port = checks_port
+        self._should_check_port = should_check_port
         self._idle: deque[tuple[HTTPConnection, float]] = deque()  # each with its expiry
 
     def ask(self, check: str, timeout: float) -> Answer:
@@ -53,7 +53,7 @@ class RepeatedChecks:
             return None
         try:
             connection.sock.settimeout(timeout)
-            if self._checks_port:
+            if self._should_check_port:
                 _check_port(connection.host, connection.port, timeout)
             return self._request(connection, expires, check)
         except (OSError, HTTPException) as error:

@@ -179,7 +179,7 @@ def test_other_machines_get_the_last_result(machine: Machine) -> None:
 def test_repeated_checks_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     connect = Mock(wraps=applications.new_connection)
     monkeypatch.setattr(repeated_checks, "new_connection", connect)
-    checks = repeated_checks.RepeatedChecks(f"https://localhost:{machine.own}", IDENTITY, checks_port=True)
+    checks = repeated_checks.RepeatedChecks(f"https://localhost:{machine.own}", IDENTITY, should_check_port=True)
     caddy = machine.start()
     assert [checks.ask(name, 30).status for name in ("liveness", "generation", "liveness")] == [200, 404, 200]
     assert connect.call_count == 1

@@ -164,7 +164,8 @@ class InSync:
         """Return True if the node may become the primary. `positions` are its own, None if they are unknown.
 
         Invariant: each later primary has every transaction that all `nodes` have had. With SYNCHRONOUS_MODE, that
-        includes each acknowledged write.
+        includes each acknowledged write. The exceptions are an admin who accepts the loss, and a disk that returns to
+        an image that is newer than the `settled` positions.
 
         So it is not enough that the record names a node. A standby confirms a transaction before LiteFS applies it:
 

@@ -54,7 +54,8 @@ REASONS = {
     Defect.SERVER_FAILS: "application not responding",
     Defect.WRONG_CLOCK: "clock differs from that of most nodes",
 }
-# These endanger the data, so a handover for them waits neither for a migration nor for a ready server.
+# These endanger the data, so a handover for them waits for no migration. Nor does it wait for a ready server on the
+# successor, if this node has none either.
 URGENT = Defect.DISK_FULL | Defect.DAMAGED
 _NO_SERVER = Defect.NOT_READY | Defect.SERVER_FAILS
 
@@ -152,10 +153,10 @@ def decide(facts: Situation) -> Stay | HandOver | Restart:
 
     Invariants:
 
-    - A restart comes before a handover: it needs no answer from another node, and no working disk.
+    - A restart comes before a handover: it needs no working disk.
     - A handover goes only to a node with a lesser defect, or to a preferred node without any. So the role cannot
       move in a circle, unless the defect moves with it. `paused` covers that case.
-    - No acknowledged write depends on these facts being current. `Switchover.run` checks the target again.
+    - A handover loses no write if these facts are outdated. `Switchover.run` checks the target again.
     """
     # A primary that no node can replace keeps serving reads. LiteFS would not start again with a damaged database.
     if facts.disk_fails and (not facts.is_primary or facts.has_successor):

@@ -63,7 +63,7 @@ class SwitchoverTimeouts:
         )
 
 
-@dataclass
+@dataclass(eq=False)
 class Switchover:
     """One attempt to hand the role to the node `target`. It blocks, so run it in a thread.
 

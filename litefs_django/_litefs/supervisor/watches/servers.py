@@ -59,7 +59,7 @@ class ServerClient:
     """Requests the health checks of one node's server. Thread-safe."""
 
     def __init__(self, config: SupervisorConfig, node: str) -> None:
-        self._checks = RepeatedChecks(config.applications[node], config.https_identity, checks_port=True)
+        self._checks = RepeatedChecks(config.applications[node], config.https_identity, should_check_port=True)
 
     def ask(self, check: str, timeout: float) -> Outcome:
         began = time.monotonic()
