@@ -36,6 +36,7 @@ def run(job: Job, config: Config, domain: str, verdicts: Verdicts, start_step: S
         records = _perform(job, session, verdicts)
     except PermitLost:
         # Another machine continues the job. This one only reports what it has last seen.
+        # `session` exists, because only a change raises PermitLost, and the constructor makes none.
         records = session.records
     except Exception as error:  # each provider of dns-lexicon has its own exceptions
         return _as_result(error, config)
@@ -126,6 +127,7 @@ def main() -> None:
         # Without a handler, the alarm ends the process in any call.
         signal.alarm(order["timeout"] + extra_seconds)
 
+    # These undo their changes after a timeout. On a machine, the next job corrects a half-done change.
     if order["job"] in _OWNERS_CHANGES:
         signal.signal(signal.SIGALRM, _interrupt_once)
     result = run(order["job"], config, order["domain"], verdicts, start_step)

@@ -18,11 +18,12 @@ from litefs_django.deploy.records.plan import Verdict
 
 INTERVAL = 2.0  # seconds between two visits of an address
 PATIENCE = 15.0  # without a page, until an address is down
-RETURN_DELAY = 30.0  # without a failure, until it is steady; doubles each time it goes down
+RETURN_DELAY = 30.0  # without a failure, until it is steady; doubles if it goes down repeatedly
 _LONGEST_DELAY = 1800.0
 _MEMORY = 6 * 3600.0  # a removal lengthens the delay for this long
 _TIMEOUT = 4.0
 _CERTIFICATE_INTERVAL = 60.0
+_RECENT = PATIENCE / 2  # without a page from any address for this long, none is blamed
 # A machine that is cut off from the primary shows old pages, and saves nothing.
 _PATH = "/litefs/serving?lag=10s"
 _HOST = f"visit{layout.HOST_SUFFIX}"
@@ -33,19 +34,20 @@ class History:
     """The visits of one address for one domain. Times are those of the monotonic clock."""
 
     def __init__(self, now: float) -> None:
-        self.passed_at = -inf
-        self._blameless_at = now  # the last pass or excuse
-        self._passes_since = inf  # inf after a failure
-        self._was_steady = False
+        self.passed_at = -inf  # the last visit that got a page
+        self._blameless_at = now  # the last pass or excuse; PATIENCE counts from here
+        self._passes_since: float | None = None  # the first pass since the last failure, if any
+        self._was_steady = False  # since it was last down
         self._departures: list[float] = []  # when it went down after it had been steady
 
     def record(self, now: float, *, has_passed: bool) -> None:
-        if has_passed:
-            self._passes_since = min(self._passes_since, now)
-            self.passed_at = now
-            self._blameless_at = now
-        else:
-            self._passes_since = inf
+        if not has_passed:
+            self._passes_since = None
+            return
+        if self._passes_since is None:
+            self._passes_since = now
+        self.passed_at = now
+        self._blameless_at = now
 
     def excuse(self, now: float) -> None:
         """Do not count the failures until now against this address."""
@@ -58,11 +60,12 @@ class History:
             if self._was_steady:
                 self._departures.append(now)
             self._was_steady = False
-            self._passes_since = inf
+            self._passes_since = None
             return Verdict.DOWN
-        if self._passes_since == inf:
+        if self._passes_since is None:
             return Verdict.UNSURE
-        delay = min(RETURN_DELAY * 2 ** max(len(self._departures) - 1, 0), _LONGEST_DELAY)
+        doublings = max(len(self._departures) - 1, 0)  # the first departure is not punished
+        delay = min(RETURN_DELAY * 2**doublings, _LONGEST_DELAY)
         if self.passed_at - self._passes_since < delay:
             return Verdict.PASSING
         self._was_steady = True
@@ -70,14 +73,18 @@ class History:
 
 
 class Prober:
-    """Keeps a History for each domain and address. Thread-safe, so that each address can have a thread."""
+    """Keeps a History for each domain and address.
+
+    Each address has one thread that calls `visit`, and another thread calls `judge`. The lock protects the histories.
+    """
 
     def __init__(self, domains: Collection[str], addresses: Iterable[str]) -> None:
         now = time.monotonic()
         self.addresses = list(addresses)
         self._histories = {domain: {address: History(now) for address in self.addresses} for domain in domains}
-        self._certified_until: dict[tuple[str, str], float] = {}
         self._lock = threading.Lock()
+        # By domain and address. It needs no lock, because only the address's own thread uses an entry.
+        self._certified_until: dict[tuple[str, str], float] = {}
 
     def visit(self, address: str) -> None:
         """Request one page, because all domains have the same server. Check each certificate once a minute."""
@@ -85,14 +92,14 @@ class Prober:
         has_served = bool(certified) and _serves(certified[0], address)
         if certified and not has_served:
             # The certificate may be the cause, so the next visit checks it again.
-            self._certified_until[certified[0], address] = 0.0
+            self._certified_until.pop((certified[0], address), None)
         with self._lock:
             for domain, histories in self._histories.items():
                 histories[address].record(time.monotonic(), has_passed=has_served and domain in certified)
 
     def _check_certificate(self, domain: str, address: str) -> bool:
         """Return True if the address has a valid certificate for the domain. A success is cached."""
-        if time.monotonic() >= self._certified_until.get((domain, address), 0.0):
+        if time.monotonic() >= self._certified_until.get((domain, address), -inf):
             try:
                 _connect(address, domain).close()
             except OSError:
@@ -106,7 +113,7 @@ class Prober:
         with self._lock:
             now = time.monotonic()
             for domain, histories in self._histories.items():
-                if any(now - history.passed_at < PATIENCE / 2 for history in histories.values()):
+                if any(now - history.passed_at < _RECENT for history in histories.values()):
                     view[domain] = {address: history.judge(now) for address, history in histories.items()}
                 else:
                     for history in histories.values():

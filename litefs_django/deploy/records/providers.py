@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from argparse import ArgumentParser
 from collections.abc import Mapping
 from difflib import get_close_matches
@@ -52,27 +53,54 @@ def check_options(provider: str, options: Mapping[str, str], env_file: str) -> N
         raise DeployError(f"{place} {problem}. In {env_file}, set those that your account needs: {', '.join(known)}.")
 
 
-class Domain:
-    """A domain at any provider. Subclasses add what dns-lexicon lacks for theirs.
+class BaseDomain(ABC):
+    """The access to a domain's records that a Session needs."""
 
-    `zone` is the name of the domain's zone. If it is empty, the constructor looks it up in DNS.
-    """
+    name: str
+    zone: str
+    ttl: int  # seconds, as configured
 
     change_time = 0  # seconds that a change may take longer than a listing
     supports_bare_domain = False  # True if that is tested; providers spell its name in different ways
     replaces_at_once = False
-    can_rewrite = False  # Lexicon has no safe way to change an existing record
+    can_rewrite = False  # True if `rewrite` is implemented
     is_proxied = False  # True if the name servers give a proxy's addresses instead of the listed ones
+
+    @abstractmethod
+    def records(self, type: str) -> list[Record]:
+        """Return the domain's records of one type, such as "A"."""
+
+    @abstractmethod
+    def add(self, record: Record) -> None:
+        """Add a record. If it has no TTL, it gets the configured one."""
+
+    @abstractmethod
+    def remove(self, record: Record) -> None:
+        """Remove a record that `records` has returned."""
+
+    def replace(self, old: Record, new: Record) -> None:
+        """Swap a CNAME and an address. Unless `replaces_at_once`, the name has no record in between."""
+        self.remove(old)
+        self.add(new)
+
+    def rewrite(self, record: Record) -> None:
+        """Set the TTL of an existing record. Call this only if `can_rewrite`."""
+        raise NotImplementedError
+
+
+class Domain(BaseDomain):
+    """A domain at any provider of dns-lexicon. Subclasses add what Lexicon lacks, such as a safe `rewrite`."""
 
     def __init__(self, config: Config, name: str, zone: str) -> None:
         self.name = name
         self.zone = zone or find_zone(name)
         self.ttl = config.ttl
-        # Lexicon's Client would download a list of suffixes to guess the zone.
+        # Lexicon's methods take no TTL. Its resolver keeps this dictionary, so `add` and `remove` set the TTL here.
         self._values: dict[str, Any] = {"provider_name": config.provider, "domain": self.zone, "ttl": config.ttl}
         self._values[config.provider] = dict(config.options)
         resolver = ConfigResolver()  # type: ignore[no-untyped-call]
         resolver.with_dict(self._values)
+        # Lexicon's Client would download a list of suffixes to guess the zone.
         self._provider = load_provider_module(config.provider).Provider(resolver)
         self._provider.authenticate()
 
@@ -82,7 +110,6 @@ class Domain:
         return self.name
 
     def records(self, type: str) -> list[Record]:
-        """Return the domain's records of one type, such as "A"."""
         records = []
         for entry in self._provider.list_records(type, self._label):
             name = entry["name"].lower().removeprefix("@.").rstrip(".")
@@ -95,7 +122,6 @@ class Domain:
         return records
 
     def add(self, record: Record) -> None:
-        """Add a record. If it has no TTL, it gets the configured one."""
         self._values["ttl"] = record.ttl or self.ttl
         self._provider.create_record(record.type, self._label, record.content)
 
@@ -104,18 +130,12 @@ class Domain:
         self._values["ttl"] = record.ttl or self.ttl  # Route 53 removes only a record with this TTL
         self._provider.delete_record(None, record.type, self._label, record.content)
 
-    def replace(self, old: Record, new: Record) -> None:
-        """Swap a CNAME and an address. Unless `replaces_at_once`, the name has no record in between."""
-        self.remove(old)
-        self.add(new)
-
-    def rewrite(self, record: Record) -> None:
-        """Set the TTL of an existing record. Call this only if `can_rewrite`."""
-        raise NotImplementedError
-
 
 class Cloudflare(Domain):
-    """Keeps the proxy flag, which Lexicon omits. A record without the proxy would reveal the machine's address."""
+    """Keeps the proxy flag, which Lexicon omits. A record without the proxy would reveal the machine's address.
+
+    A listing sets `is_proxied`, and `add` relies on that. A Session lists the records before any change.
+    """
 
     supports_bare_domain = True
     can_rewrite = True
@@ -172,7 +192,7 @@ class Hetzner(Domain):
             raise ProviderError("the TTL was not changed")
 
 
-class NameServer(Domain):
+class NameServer(BaseDomain):
     """Sends updates (RFC 2136) in the place of Lexicon's "ddns", which in 3.25 cannot list and ignores refusals."""
 
     supports_bare_domain = True
@@ -197,6 +217,7 @@ class NameServer(Domain):
 
     def _find_zone(self) -> str:
         name = self.name
+        # This ends above the server's zones at the latest, where `_query` raises an error.
         while not self._query(name, "SOA"):
             name = name.partition(".")[2]
         return name
@@ -238,7 +259,9 @@ class NameServer(Domain):
         self.add(Record(record.type, record.content))
 
 
-def open_domain(config: Config, name: str, zone: str) -> Domain:
+def open_domain(config: Config, name: str, zone: str) -> BaseDomain:
     """Connect to the configured provider. An empty `zone` is looked up."""
-    kind = {"cloudflare": Cloudflare, "ddns": NameServer, "hetzner": Hetzner}.get(config.provider, Domain)
+    if config.provider == "ddns":
+        return NameServer(config, name, zone)
+    kind = {"cloudflare": Cloudflare, "hetzner": Hetzner}.get(config.provider, Domain)
     return kind(config, name, zone)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import chain
 
@@ -19,19 +19,22 @@ from litefs_django.deploy.records.upkeep import DomainKeeper
 
 _TICK = 1.0  # seconds
 _STATE_LIFETIME = 10
+_HANG_TIMEOUT = 10  # of the main loop
 _BLIND_TIME = 120.0  # without a page from any address, until that is a problem
 
 
 class Service:
-    """Judges the machines' addresses, keeps the records of each domain, and publishes its state for the node."""
+    """Judges the machines' addresses, keeps the records of each domain, and publishes its state for the node.
+
+    Only the main thread writes this object's fields, in `judge`. The thread of `keep_records` reads `_verdicts`.
+    """
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self._prober = probes.Prober(config.zones, chain.from_iterable(config.machines.values()))
         self._keepers = [DomainKeeper(config, domain) for domain in config.zones]
-        self._combined: dict[str, Verdicts] = {}  # by domain; for problems
-        self._verdicts: dict[str, Verdicts] = {}  # the same with former addresses and a broken tie; for the records
-        self._served_at = dict.fromkeys(config.zones, time.monotonic())
+        self._verdicts: dict[str, Verdicts] = {}  # those that the records follow, by domain; empty until `judge`
+        self._served_at = dict.fromkeys(config.zones, time.monotonic())  # _BLIND_TIME counts from here
 
     def run(self) -> None:
         """Start the threads, and publish the state once a second, forever."""
@@ -41,8 +44,9 @@ class Service:
         for keeper in self._keepers:
             Loop(f"name-servers-{keeper.domain}", keeper.look, _TICK).start()
         while True:
-            # The other machines must not go on using an old view. If this loop hangs, systemd restarts the service.
-            signal.alarm(_STATE_LIFETIME)
+            # The other machines must not go on using an old view. So if this loop hangs, the alarm ends the
+            # process, and systemd restarts it.
+            signal.alarm(_HANG_TIMEOUT)
             self.judge().write_to(layout.DNS_STATE)
             time.sleep(_TICK)
 
@@ -55,7 +59,8 @@ class Service:
     def judge(self) -> State:
         """Update the verdicts, and return the state to publish."""
         view = self._prober.judge()
-        self._combine(view)
+        views = self._all_views(view)
+        combined = {domain: self._update_verdicts(domain, views) for domain in self._config.zones}
         listed = {}
         unsettled: set[str] = set()
         for keeper in self._keepers:
@@ -69,26 +74,29 @@ class Service:
             expires=time.monotonic() + _STATE_LIFETIME,
             view=view,
             addresses=self._prober.addresses,
-            problems=[*self._problems(), *self._down_addresses()],
+            problems=[*self._problems(), *self._down_addresses(combined)],
             records=listed,
             unsettled=sorted(unsettled),
         )
 
-    def _combine(self, view: View) -> None:
-        """Store the verdicts that follow from this machine's view, and from the others' in the briefing."""
-        config = self._config
+    def _all_views(self, own: View) -> dict[str, View]:
+        """Return the view of each machine by its name. Those of the others come with the briefing."""
         briefing = Briefing.read_from(layout.DNS_BRIEFING)
         views = dict(briefing.views) if briefing else {}
-        views[config.node] = view
+        views[self._config.node] = own
+        return views
+
+    def _update_verdicts(self, domain: str, views: Mapping[str, View]) -> Verdicts:
+        """Store the verdicts for the domain's records. Return those for problems, in which no tie is broken."""
+        config = self._config
+        votes = {name: _verdicts_in(view, domain) for name, view in views.items()}
+        combined = plan.combine(config.machines, votes)
         former = dict.fromkeys(config.former, Verdict.FORMER)
-        for domain in config.zones:
-            votes = {name: _verdicts_in(machines_view, domain) for name, machines_view in views.items()}
-            combined = plan.combine(config.machines, votes)
-            self._combined[domain] = combined
-            self._verdicts[domain] = former | plan.break_tie(combined, votes, config.node)
-            # Only the machine that changes the records reports a domain that nobody can judge.
-            if any(votes.values()) or not may_change():
-                self._served_at[domain] = time.monotonic()
+        self._verdicts[domain] = former | plan.break_tie(combined, votes, config.node)
+        # Only the machine that changes the records reports a domain that nobody can judge.
+        if any(votes.values()) or not may_change():
+            self._served_at[domain] = time.monotonic()
+        return combined
 
     def _problems(self) -> Iterator[Problem]:
         config = self._config
@@ -104,10 +112,10 @@ class Service:
             message = f"No machine gets /litefs/serving of {', '.join(domains)} from any address, so no record changes."
             yield Rule.DNS_FAILS.problem(message, node, "Check the certificates, port 443, and your own templates.")
 
-    def _down_addresses(self) -> Iterator[Problem]:
+    def _down_addresses(self, combined: Mapping[str, Verdicts]) -> Iterator[Problem]:
         node = self._config.node
         for address in self._config.machines[node]:
-            domains = [name for name, verdicts in self._combined.items() if verdicts[address] is Verdict.DOWN]
+            domains = [name for name, verdicts in combined.items() if verdicts[address] is Verdict.DOWN]
             if domains:
                 yield Rule.ADDRESS_DOWN.problem(f"{address} does not serve {', '.join(domains)} to visitors.", node)
 

@@ -19,7 +19,9 @@ _PAUSE = 1.0  # between two questions to the name servers
 _LISTING_PAUSES = (0.0, 1.0, 4.0)  # a provider may list a change late
 _GLANCE = 2  # the longest time that silent name servers delay the removal of a dead address
 
-StartStep = Callable[[int], object]  # restarts the job's timeout, with these additional seconds
+# Restarts the job's timeout, with these additional seconds. Each request to the provider or the name servers is a step.
+StartStep = Callable[[int], object]
+_NO_EXTRA_TIME = 0
 
 
 class PermitLost(Exception):
@@ -35,7 +37,7 @@ class Session:
         self._config = config
         self._start_step = start_step
         self._is_permitted = is_permitted
-        start_step(0)
+        start_step(_NO_EXTRA_TIME)
         self.domain = open_domain(config, name, zone)
         self.records = self.list("A", "AAAA")  # the provider's last listing
 
@@ -45,7 +47,7 @@ class Session:
         return Session(self._config, name, zone, start_step=self._start_step, is_permitted=self._is_permitted)
 
     def list(self, *types: str) -> Sequence[Record]:
-        self._start_step(0)
+        self._start_step(_NO_EXTRA_TIME)
         return [record for type in types for record in self.domain.records(type)]
 
     def sync(self, verdicts: Verdicts) -> None:
@@ -56,7 +58,9 @@ class Session:
         def can_remove(answers: Answers) -> bool:
             # One server is enough: the others get the changes in the same order, or none at all.
             given = [record for record in self.records if record.address in answers.anywhere]
-            return set(given).intersection(removals) <= set(plan.removals(given, verdicts))
+            # Plan again, with only the records that visitors get. That plan must remove the same ones.
+            visible_removals = set(given).intersection(removals)
+            return visible_removals <= set(plan.removals(given, verdicts))
 
         if removals and not self.domain.is_proxied:
             # The machine's firewall may block the name servers, and a dead address must still go.
@@ -73,6 +77,7 @@ class Session:
             return False
         to_write = [record for record in own if record.ttl not in (None, self.domain.ttl)]
         if not to_write:
+            # All TTLs are right, but only a write proves that the token works.
             one_per_type = {record.type: record for record in own}
             to_write = list(one_per_type.values())
         for record in to_write:
