@@ -20,7 +20,12 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.application import static_names
 from litefs_django.deploy.local.local_site import LocalSite, deploy_settings
-from litefs_django.deploy.on_machine.site_files.unshared import Unshared, adding_line, find_unshared
+from litefs_django.deploy.on_machine.site_files.unshared import (
+    Unshared,
+    adding_line,
+    find_unshared,
+    find_unshared_static,
+)
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
 from litefs_django.deploy.review.app_checks import check_uploads
@@ -31,12 +36,16 @@ from litefs_django.deploy.review.settings_checks import check_local_servers
 
 _TITLE = "These settings cause problems on several nodes:"
 _MIN_PAUSE = 1.0  # seconds between two searches for written files
-_PAUSE_FACTOR = 20  # of a search's processor time, for large projects
+_PAUSE_FACTOR = 20  # times a search's processor time, so a large project takes at most 5% of a processor
+
+
+def has_settings_file(directory: Path) -> bool:
+    return os.path.exists(directory / layout.SETTINGS_FILE)
 
 
 def place_for_options(directory: Path) -> str:
     """Return the file in which the site sets LITEFS_DEPLOY, for a hint."""
-    return layout.SETTINGS_FILE if os.path.exists(directory / layout.SETTINGS_FILE) else "your settings"
+    return layout.SETTINGS_FILE if has_settings_file(directory) else "your settings"
 
 
 def of_node(root: Path) -> Iterator[Finding]:
@@ -152,6 +161,7 @@ def summarize(findings: Iterable[Finding], site: LocalSite, title: str = _TITLE,
         is_whole = finding.lines or not shortens_hints
         lines.append(f"  {finding.hint if is_whole else _first_sentence(finding.hint)}")
         for line in finding.lines:
+            # The user pastes these lines of code, and the first that uses LITEFS_DEPLOY may have to define it.
             # A second definition would erase what the earlier hints have added.
             if line.startswith("LITEFS_DEPLOY") and not has_options:
                 lines.append("      LITEFS_DEPLOY = {}")
@@ -170,16 +180,20 @@ class WrittenFiles:
 
     def __init__(self, site: LocalSite) -> None:
         self._site = site
-        self._since = time.time_ns()
+        self._since = time.time_ns()  # by the wall clock, like the times of files
         self._reported: set[str] = set()
-        self.due = 0.0  # the time.monotonic() for the next call of `report`
+        self._next_search = 0.0  # by the monotonic clock
+
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._next_search
 
     def report(self) -> str:
         """Return a paragraph with the directories that are new since the last call, or ""."""
         began = time.thread_time()
         new = {found.directory: found for found in self._find() if found.directory not in self._reported}
         self._reported.update(new)
-        self.due = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * (time.thread_time() - began))
+        processor_time = time.thread_time() - began
+        self._next_search = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * processor_time)
         findings = (as_unshared(found, place_for_options(self._site.directory)) for found in new.values())
         return summarize(findings, self._site, "Warning: the nodes have different files:", shortens_hints=False)
 
@@ -189,4 +203,4 @@ class WrittenFiles:
             # These are shared, have their own findings, or belong to one node on purpose.
             skipped = [disk.copy_of(path) for path in (*site.data_directories, *site.shared.values())]
             yield from find_unshared(disk.copy_of(site.directory), disk.copy_of(site.root), self._since, skipped)
-            yield from find_unshared(None, disk.directory / "static", self._since, collected=static_names())
+            yield from find_unshared_static(disk.directory / "static", self._since, collected=static_names())

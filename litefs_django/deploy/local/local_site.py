@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from django.conf import global_settings, settings
 
@@ -25,6 +25,7 @@ from litefs_django.deploy.common.site import local_uploads, unused_media_root
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.disks import NO_PATH, Disk, built_static
+from litefs_django.deploy.local.node_description import PlaceOfUploads
 from litefs_django.deploy.local.workspace import NAMES
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC
 from litefs_django.deploy.packing.import_paths import is_in_project
@@ -71,7 +72,7 @@ class LocalSite:
             )
 
     def assume_readers(self, console: Console) -> None:
-        """Decide who may read the uploads, unless the owner has."""
+        """Decide who may read the uploads, unless the owner has. No cached property depends on this."""
         is_decided = self._file.text or "PUBLIC_UPLOADS" in self.loaded.values.get("LITEFS_DEPLOY", {})
         if not is_decided and upload_access.has_uploads():
             self.deploy = replace(self.deploy, public_uploads=upload_access.assume(console, "The nodes assume") or [])
@@ -90,8 +91,7 @@ class LocalSite:
         return Path(settings.MEDIA_ROOT) if settings.MEDIA_ROOT else unused_media_root(self.directory)
 
     @property
-    def place_of_uploads(self) -> Literal["directory", "disk", "database"]:
-        """Where the default storage has its files: in a shared directory, on each node's disk, or in the database."""
+    def place_of_uploads(self) -> PlaceOfUploads:
         # A first deploy shares MEDIA_ROOT if the default storage is on the disk.
         is_shared = self.deployed.get(SHARES_MEDIA_ROOT) if self.deployed else is_on_disk("default")
         if is_shared and self._has_only_data(self.media_root.resolve()):

@@ -8,11 +8,13 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
-from litefs_django.deploy.local.nodes import NodeError, descendants, handling_signals, send_signal
-from litefs_django.deploy.local.workspace import Workspace
+from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
+from litefs_django.deploy.local.stop_signals import handling_signals
+from litefs_django.deploy.local.workspace import Address, Workspace
 from litefs_django.deploy.review.job_checks import WORKERS
 
 _STOP_TIMEOUT = 3.0  # seconds
@@ -42,26 +44,32 @@ def run(workspace: Workspace, name: str, arguments: Sequence[str], *, needs_prim
 
     Stop it and return None if its node stops. With `needs_primary`, also do so if another node becomes the primary.
     """
-
-    def may_continue() -> bool:
-        is_same_run = workspace.addresses().get(name) == node
-        return is_same_run and (not needs_primary or workspace.primary() in (name, None))
-
-    def forward(number: int, frame: object) -> None:
-        if number != signal.SIGINT or not _is_in_foreground():  # the terminal sends Ctrl-C to both processes
-            process.send_signal(number)
-
     with workspace.in_use():
         node = workspace.read()[name]
         command = [*ISOLATED_PYTHON, "manage.py", *arguments]
+        # The command inherits the shell's descriptors, like one that is typed directly. An argument may name one, such
+        # as /dev/fd/63 for <(...). Those that Python has opened are not inheritable.
         process = subprocess.Popen(command, cwd=node.directory, env=os.environ | node.variables, close_fds=False)
-        with handling_signals(forward):
-            while may_continue():
+        with handling_signals(partial(_forward_signal, process)):
+            while _may_continue(workspace, name, node, needs_primary=needs_primary):
                 with suppress(subprocess.TimeoutExpired):
                     code = process.wait(0.1)
                     return code if code >= 0 else 128 - code  # as a shell reports a signal
             _stop(process)
     return None
+
+
+def _may_continue(workspace: Workspace, name: str, at_start: Address, *, needs_primary: bool) -> bool:
+    # An address includes the pid, so it also differs after a quick restart.
+    if workspace.addresses().get(name) != at_start:
+        return False
+    # While there is no primary, this node may be elected again.
+    return not needs_primary or workspace.primary() in (name, None)
+
+
+def _forward_signal(process: subprocess.Popen[bytes], number: int, frame: object) -> None:
+    if number != signal.SIGINT or not _is_in_foreground():  # the terminal sends Ctrl-C to both processes
+        process.send_signal(number)
 
 
 def _is_in_foreground() -> bool:

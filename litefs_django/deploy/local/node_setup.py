@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
@@ -15,6 +14,7 @@ from litefs_django.deploy.common.site import local_databases
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.local.disks import NO_PATH, Disk
 from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.local.node_description import NodeDescription
 from litefs_django.deploy.local.nodes import Node, node_variables
 from litefs_django.deploy.packing.import_paths import import_paths, is_in_project
 
@@ -22,6 +22,7 @@ SETTINGS = "litefs_django.deploy.local.cluster_settings"
 IMPORTED = "imported"  # the servers and the workers wait for this file in the workspace
 _CONFIG = "python:litefs_django.deploy.local.gunicorn_config"  # not the project's gunicorn.conf.py
 _LOAD = "litefs_django.deploy.local.application:load"
+# For sh: wait for the file in the first argument, and then run the others.
 _WHEN_EXISTS = 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"'
 
 
@@ -33,7 +34,7 @@ def create_nodes(site: LocalSite, ports: Mapping[str, int], binary: Path) -> dic
     """Return the nodes by name, not started yet. `ports` has the port of each node's server."""
     shared = {
         "DJANGO_SETTINGS_MODULE": SETTINGS,
-        "LITEFS_LOCAL": _describe(site, binary),
+        **_describe(site, binary).variables(),
         "PATH": os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]),
     }
     paths = [*map(Path, sys.path), *(site.root / path for path in import_paths(site.directory, site.root))]
@@ -58,23 +59,21 @@ def create_nodes(site: LocalSite, ports: Mapping[str, int], binary: Path) -> dic
     return nodes
 
 
-def _describe(site: LocalSite, binary: Path) -> str:
-    """Return the JSON from which cluster_settings.py builds a node's settings."""
-    description = {
-        "module": settings.SETTINGS_MODULE,
-        "places": site.places,
-        "databases": list(local_databases()),
-        "engines": site.engines,
-        "binary": binary,
-        "public_uploads": site.deploy.public_uploads,
-        "directories": site.deploy.directories,
-        "shared_directories": site.deploy.shared_directories,
-        "uploads": site.uploads,
-        "media_root": site.media_root,
-        "place_of_uploads": site.place_of_uploads,
-        "signs_uploads": site.signs_uploads,
-    }
-    return json.dumps(description, default=str)
+def _describe(site: LocalSite, binary: Path) -> NodeDescription:
+    return NodeDescription(
+        module=settings.SETTINGS_MODULE,
+        places=site.places,
+        databases=list(local_databases()),
+        engines=site.engines,
+        binary=str(binary),
+        public_uploads=site.deploy.public_uploads,
+        directories=site.deploy.directories,
+        shared_directories=site.deploy.shared_directories,
+        uploads=str(site.uploads) if site.uploads else None,
+        media_root=str(site.media_root),
+        place_of_uploads=site.place_of_uploads,
+        signs_uploads=site.signs_uploads,
+    )
 
 
 def _with_own_paths(disk: Disk, paths: list[Path]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Starts and stops the nodes of a cluster on this computer, also after Ctrl-C. The example project uses it, too."""
+"""Starts and stops the nodes of a cluster on this computer. The example project uses it, too."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing, suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from types import FrameType
 
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.databases.mount import LiteFSMount
@@ -30,7 +29,7 @@ from litefs_django._litefs.system.waiting import wait_for
 START_TIMEOUT = 120.0  # seconds
 _STOP_TIMEOUT = 30.0
 _KEPT_LINES = 200
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_LAST_LINES = 10  # in a message about a failure
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
@@ -40,7 +39,10 @@ class NodeError(LiteFSError):
 
 @dataclass(eq=False, repr=False)
 class Node:
-    """One `litefs_run`, with its child processes and the last lines of their output."""
+    """One `litefs_run`, with its child processes and the last lines of their output.
+
+    A thread reads that output. It looks at `show` and `reword` for each line, so they may be changed at any time.
+    """
 
     name: str
     port: int  # of its server
@@ -58,7 +60,8 @@ class Node:
         self.url = f"http://127.0.0.1:{self.port}"
         self.environment = {**os.environ, "PYTHONUNBUFFERED": "1", **self.variables}
         self.output: deque[str] = deque(maxlen=_KEPT_LINES)
-        self.process: subprocess.Popen[str] | None = None
+        self.process: subprocess.Popen[str] | None = None  # None again after `kill`, `stop` or `take_exit_code`
+        self._reading: Future[None] | None = None  # of the last process's output
 
     def start(self) -> None:
         before_exec = None
@@ -89,6 +92,9 @@ class Node:
                     with suppress(OSError):  # the node must not wait for a closed terminal
                         sys.stdout.write(f"{self.name} | {text}")
                         sys.stdout.flush()
+
+    def last_lines(self) -> str:
+        return "".join(f"{self.name} | {line}" for line in list(self.output)[-_LAST_LINES:])
 
     def is_running(self) -> bool:
         return self.process is not None and not _has_exited(self.process)
@@ -126,6 +132,7 @@ class Node:
     def check_running(self) -> None:
         """Raise NodeError, with the node's output, if it has exited."""
         if not self.is_running():
+            assert self._reading is not None, "the node was never started"
             wait([self._reading], timeout=1)  # for its last lines
             self.take_exit_code()
             raise NodeError(f"{self.name} has exited during its start:\n{''.join(self.output).rstrip()}")
@@ -213,11 +220,12 @@ def exit_reason(code: int) -> str:
 
 def node_variables(directory: Path, web_ports: Mapping[str, int]) -> dict[str, dict[str, str]]:
     """Return the variables from which the settings of each node take LITEFS."""
-    # On separate machines, all nodes can use the default ports.
-    free = (port for port in free_ports(2 * len(web_ports)) if port not in web_ports.values())
+    # On one machine, each relay needs a port of its own. The servers do not listen yet, so a free port may be one of
+    # theirs. With twice as many, enough are left.
+    relay_ports = [port for port in free_ports(2 * len(web_ports)) if port not in web_ports.values()]
     members = {
-        name: {"ADDRESS": "127.0.0.1", "URL": f"http://127.0.0.1:{port}", "RELAY_PORT": next(free)}
-        for name, port in web_ports.items()
+        name: {"ADDRESS": "127.0.0.1", "URL": f"http://127.0.0.1:{port}", "RELAY_PORT": relay_port}
+        for (name, port), relay_port in zip(web_ports.items(), relay_ports, strict=False)
     }
     shared = {"LITEFS_NODES": json.dumps(members), "LITEFS_SECRET": secrets.token_urlsafe(32)}
     paths = {"LITEFS_MOUNT_PATH": "mount", "LITEFS_DATA_PATH": "data", "LITEFS_RUN_PATH": "run"}
@@ -260,46 +268,3 @@ def release_shared(directory: Path) -> list[Path]:
     for path in paths:
         shared_mounts.release(path)
     return paths
-
-
-def interrupt_on_signals() -> None:
-    """Handle SIGTERM like Ctrl-C, and SIGHUP, too, but without output: the terminal is closed."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        ignore_signals()
-        if number == signal.SIGHUP:
-            for output in (1, 2):
-                os.dup2(os.open(os.devnull, os.O_WRONLY), output)
-        raise KeyboardInterrupt
-
-    for number in _SIGNALS:
-        signal.signal(number, interrupt)
-
-
-def ignore_signals() -> None:
-    """Keep a second Ctrl-C from interrupting the clean-up. Each node has a timeout."""
-    for number in _SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
-
-
-@contextmanager
-def delayed_signals() -> Iterator[None]:
-    """Handle signals after the block. A process that Ctrl-C interrupts during its start would be left running."""
-    received: list[int] = []
-    try:
-        with handling_signals(lambda number, frame: received.append(number)):
-            yield
-    finally:
-        for number in received:
-            signal.raise_signal(number)
-
-
-@contextmanager
-def handling_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    """Pass SIGINT, SIGTERM and SIGHUP to `handler` during the block."""
-    previous = {number: signal.signal(number, handler) for number in _SIGNALS}
-    try:
-        yield
-    finally:
-        for number in _SIGNALS:
-            signal.signal(number, previous[number])

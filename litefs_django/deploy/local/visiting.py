@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,7 @@ from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.deploy.common.visit import Response, Visit
 from litefs_django.deploy.isolation.rules import Isolation, causes
 from litefs_django.deploy.local.application import find_static, migrate, static_name, static_names
-from litefs_django.deploy.on_machine.site_files.unshared import Unshared, below_static, find_unshared
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, below_static, find_unshared_static
 from litefs_django.deploy.on_machine.trial import is_upload
 
 # Importing more uploads would delay each deploy.
@@ -71,10 +72,12 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
 
 def _find_unshared() -> list[Unshared]:
     """Return what the site has written in STATIC_ROOT. collectstatic has not run, so that is each file there."""
-    static = Path(settings.STATIC_ROOT or "/nonexistent").resolve()
+    if not settings.STATIC_ROOT:
+        return []
+    static = Path(settings.STATIC_ROOT).resolve()
     listed = below_static(settings.LITEFS_DEPLOY.get("SHARED_DIRECTORIES", ()))  # type: ignore[misc]
     skipped = [static / name for name in (*listed, *settings.BUILT_STATIC)]  # type: ignore[misc]
-    return find_unshared(None, static, 0, skipped, static_names())
+    return find_unshared_static(static, since=0, skipped=skipped, collected=static_names())
 
 
 def _is_small(directory: Path) -> bool:
@@ -114,7 +117,11 @@ def _get_or_create_superuser() -> Any:
 
 
 class _Visitor:
-    """Requests pages with Django's test client, and collects the parts of the task's result."""
+    """Requests pages with Django's test client, and collects the parts of the task's result.
+
+    The public fields are those parts, which `visit_locally` describes. A `Visit` requests a page in the calling
+    thread, and then that page's static files and uploads in several threads. It waits for these before the next page.
+    """
 
     def __init__(self, domain: str) -> None:
         from django.test import Client  # slow, and each other task imports this module, too
@@ -125,10 +132,9 @@ class _Visitor:
         self.obstacles: list[str] = []
         self._domain = domain
         self._client = Client(headers={"host": domain, "x-forwarded-proto": "https"}, REMOTE_ADDR="192.0.2.1")
-        self._role = ""
         self._page = ""  # the last one requested, to which the assets belong
         self._not_found: dict[str, str] = {}  # the names of static files, by URL
-        self._lock = threading.Lock()  # for the client
+        self._lock = threading.Lock()  # lets the threads for uploads use the client one at a time
 
     @contextmanager
     def recording(self, failure: str) -> Iterator[None]:
@@ -146,9 +152,8 @@ class _Visitor:
                 self.failures.setdefault(repr(error), f"{failure}:\n{traceback.format_exc()}")
 
     def visit(self, paths: list[str], role: str) -> None:
-        self._role = role
         for path in paths:
-            visit = Visit(self._get, [self._domain], _is_static_or_upload)
+            visit = Visit(partial(self._get, role), [self._domain], _is_static_or_upload)
             visit.check(path)
             for url, name in self._not_found.items():
                 if url in visit.flawed_urls.values():  # a missing image is no flaw
@@ -174,8 +179,8 @@ class _Visitor:
                     "settings, set SESSION_COOKIE_DOMAIN and CSRF_COOKIE_DOMAIN to None."
                 )
 
-    def _get(self, url: str, headers: Mapping[str, str]) -> Response:
-        """Answer a request of `Visit`, which asks for static files and uploads from several threads."""
+    def _get(self, role: str, url: str, headers: Mapping[str, str]) -> Response:
+        """Answer a request of `Visit`. `role` describes the visitor in messages."""
         parts = urlsplit(url)
         name = static_name(unquote(parts.path))
         if name is not None:
@@ -186,10 +191,13 @@ class _Visitor:
         if is_upload(parts.path):
             return self._get_upload(target)
         self._page = parts.path
-        with self.recording(f"{parts.path} fails for {self._role}"):
-            found: Any = self._client.get(target, secure=True, headers={"accept": headers["Accept"]})
+        return self._get_page(parts.path, target, headers["Accept"], role)
+
+    def _get_page(self, path: str, target: str, accept: str, role: str) -> Response:
+        with self.recording(f"{path} fails for {role}"):
+            found: Any = self._client.get(target, secure=True, headers={"accept": accept})
             if found.status_code == 500:  # the site's middleware has handled the exception, which may be an obstacle
-                self.obstacles.append(f"{parts.path} has the status 500 for {self._role}.")
+                self.obstacles.append(f"{path} has the status 500 for {role}.")
             is_html = found.get("Content-Type", "").startswith("text/html") and not found.streaming
             return Response(
                 found.status_code,

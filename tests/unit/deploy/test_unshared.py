@@ -11,7 +11,12 @@ import pytest
 
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health
-from litefs_django.deploy.on_machine.site_files.unshared import Unshared, adding_line, find_unshared
+from litefs_django.deploy.on_machine.site_files.unshared import (
+    Unshared,
+    adding_line,
+    find_unshared,
+    find_unshared_static,
+)
 from tests.support.machine import wait_until
 from tests.unit.deploy.disk import Disk, read, write
 
@@ -87,6 +92,6 @@ def test_no_line_that_the_settings_would_refuse(tmp_path: Path) -> None:
     static = write(tmp_path / "static", {"admin/a.css": ""})
     since = after_installing(static)
     write(static, {".webassets-cache/a": "", "my charts/a.png": ""})
-    assert [(each.directory, each.fix("")[1]) for each in find_unshared(None, static, since)] == [
+    assert [(each.directory, each.fix("")[1]) for each in find_unshared_static(static, since)] == [
         ("STATIC_ROOT/my charts", [])
     ]

@@ -33,8 +33,8 @@ def survey(places: Places, project: Path) -> dict[str, Any]:
     """Describe the files that the current release does not see. `project` is its directory of manage.py."""
     current = places.current
     ledger = update_ledger(places.state, {})
-    # An upload has True if it is imported, False after a conflict, and None if it still needs an import.
-    uploads = {path: ledger.get(key) for key, _, path in find_uploads(places)}
+    upload_keys = {path: key for key, _, path in find_uploads(places)}
+    imported = {path for path, key in upload_keys.items() if ledger.get(key)}
     linked = [path.readlink() for name, path in current.files() if current.is_kept_link(name, path)]
     sources = [
         *(("release", release.written()) for release in places.other_releases()),
@@ -44,10 +44,12 @@ def survey(places: Places, project: Path) -> dict[str, Any]:
     ]
     groups = []
     for kind, files in sources:
-        unseen = {path: name for name, path in files if not uploads.get(path)}
+        unseen = {path: name for name, path in files if path not in imported}
         if unseen:
             groups.append({"kind": kind, **_describe(unseen, current, project)})
-    return {"groups": groups, "has_uploads": None in uploads.values()}
+    # An upload whose name was taken is not imported, but the ledger has it: another import would not help.
+    needs_import = any(key not in ledger for key in upload_keys.values())
+    return {"groups": groups, "has_uploads": needs_import}
 
 
 def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) -> dict[str, Any]:

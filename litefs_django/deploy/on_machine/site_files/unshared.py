@@ -65,33 +65,44 @@ def adding_line(key: str, names: Iterable[str]) -> str:
     return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({json.dumps(sorted(set(names)), ensure_ascii=False)})'
 
 
-def find_unshared(
-    project: Path | None, root: Path, since: int, skipped: Collection[Path] = (), collected: Iterable[str] = ()
-) -> list[Unshared]:
+def find_unshared(project: Path, root: Path, since: int, skipped: Collection[Path] = ()) -> list[Unshared]:
     """Return what was written below `root` after the Unix time `since`, in nanoseconds.
 
-    `project` is the directory of manage.py, or None if `root` is STATIC_ROOT. `collected` are the files that a deploy
-    would add to `root`.
+    The directories are named relative to `project`, which is the directory of manage.py.
     """
     written, installed = _split_by_age(root, since, skipped)
-    is_static = project is None
-    if is_static:  # no page links to a hidden file
-        written = [name for name in written if "/." not in f"/{name}"]
     if not written:
         return []
-    directories = own_directories([*installed, *collected], written, is_all_code=is_static)
+    directories = own_directories(installed, written)
     found = []
     for directory, names in _group(written, directories).items():
-        if is_static:
-            entry = str(STATIC / directory)
-            is_valid = bool(_STATIC_ENTRY.fullmatch(entry))
-        else:
-            entry = os.path.relpath(root / directory, project)
-            is_valid = entry.isprintable()
-        example = os.path.relpath(min(names, key=_rank_as_example), directory)
-        digest = hashlib.sha256(ascii(names).encode()).hexdigest()
-        found.append(Unshared(entry, example, digest, is_own=is_valid and directory in directories))
+        entry = os.path.relpath(root / directory, project)
+        found.append(_describe(entry, directory, names, is_own=entry.isprintable() and directory in directories))
     return found
+
+
+def find_unshared_static(
+    root: Path, since: int, skipped: Collection[Path] = (), collected: Iterable[str] = ()
+) -> list[Unshared]:
+    """Like `find_unshared`, for STATIC_ROOT. `collected` are the files that a deploy would add to it."""
+    written, installed = _split_by_age(root, since, skipped)
+    written = [name for name in written if "/." not in f"/{name}"]  # no page links to a hidden file
+    if not written:
+        return []
+    # A deploy must update each static file, whatever its suffix.
+    directories = own_directories([*installed, *collected], written, is_all_code=True)
+    found = []
+    for directory, names in _group(written, directories).items():
+        entry = str(STATIC / directory)
+        is_valid = bool(_STATIC_ENTRY.fullmatch(entry))
+        found.append(_describe(entry, directory, names, is_own=is_valid and directory in directories))
+    return found
+
+
+def _describe(entry: str, directory: Path, names: list[str], *, is_own: bool) -> Unshared:
+    example = os.path.relpath(min(names, key=_rank_as_example), directory)
+    digest = hashlib.sha256(ascii(names).encode()).hexdigest()
+    return Unshared(entry, example, digest, is_own)
 
 
 def _rank_as_example(name: str) -> tuple[bool, bool]:
@@ -153,4 +164,4 @@ def find_in_release(release: Path, project: Path) -> list[Unshared]:
         since = (release / "files.json").stat().st_mtime_ns
     except FileNotFoundError:
         return []
-    return [*find_unshared(project, release / "site", since), *find_unshared(None, release / "static", since)]
+    return [*find_unshared(project, release / "site", since), *find_unshared_static(release / "static", since)]
