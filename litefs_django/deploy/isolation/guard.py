@@ -8,31 +8,46 @@ import os
 import socket
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from litefs_django.deploy.isolation import callers, kernel, libraries, real_paths, services
 from litefs_django.deploy.isolation.real_paths import of_content, of_entry
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.isolation.stand_ins import StandIns
 
-# For each audit event: how it treats a link, and the positions of a path and its dir_fd among the arguments.
-_CHANGES: dict[str, list[tuple[Any, ...]]] = {
-    "os.chflags": [(of_content, 0)],
-    "os.chmod": [(of_content, 0, 2)],
-    "os.chown": [(of_content, 0, 3)],
-    "os.link": [(of_content, 0, 2), (of_entry, 1, 3)],
-    "os.mkdir": [(of_entry, 0, 2)],
-    "os.remove": [(of_entry, 0, 1)],
-    "os.removexattr": [(of_content, 0)],
-    "os.rename": [(of_entry, 0, 2), (of_entry, 1, 3)],
-    "os.rmdir": [(of_entry, 0, 1)],
-    "os.setxattr": [(of_content, 0)],
-    "os.symlink": [(of_entry, 1, 2)],
-    "os.truncate": [(of_content, 0)],
-    "os.utime": [(of_content, 0, 3)],
+
+class _Path(NamedTuple):
+    """A path among the arguments of an audit event. The positions are those in Python's "Audit events table"."""
+
+    resolve: Callable[[Any, int | None], str]  # `of_content` if the call follows a final link, or else `of_entry`
+    position: int
+    dir_fd_position: int | None = None
+
+    def real_path(self, arguments: tuple[Any, ...]) -> str:
+        dir_fd = None if self.dir_fd_position is None else arguments[self.dir_fd_position]
+        return self.resolve(arguments[self.position], dir_fd)
+
+
+# The paths that each audit event changes.
+_CHANGES = {
+    "os.chflags": [_Path(of_content, 0)],
+    "os.chmod": [_Path(of_content, 0, dir_fd_position=2)],
+    "os.chown": [_Path(of_content, 0, dir_fd_position=3)],
+    # The source counts, too: a write through the new link would reach it.
+    "os.link": [_Path(of_content, 0, dir_fd_position=2), _Path(of_entry, 1, dir_fd_position=3)],
+    "os.mkdir": [_Path(of_entry, 0, dir_fd_position=2)],
+    "os.remove": [_Path(of_entry, 0, dir_fd_position=1)],
+    "os.removexattr": [_Path(of_content, 0)],
+    "os.rename": [_Path(of_entry, 0, dir_fd_position=2), _Path(of_entry, 1, dir_fd_position=3)],
+    "os.rmdir": [_Path(of_entry, 0, dir_fd_position=1)],
+    "os.setxattr": [_Path(of_content, 0)],
+    "os.symlink": [_Path(of_entry, 1, dir_fd_position=2)],
+    "os.truncate": [_Path(of_content, 0)],
+    "os.utime": [_Path(of_content, 0, dir_fd_position=3)],
 }
 _CONNECTIONS = ("socket.connect", "socket.sendto", "socket.sendmsg")
 _LOOKUPS = ("socket.getaddrinfo", "socket.gethostbyname")
@@ -71,14 +86,22 @@ def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False)
 
 
 class _Guard:
-    """Checks the audit events in `_checks`. A check refuses the call by raising an exception."""
+    """Checks the audit events in `_checks`. A check refuses the call by raising an exception.
+
+    Writes are checked from `install` on. Services, programs and signals are checked from `go_offline` on, which comes:
+
+    - never, if the run has services;
+    - after the settings are loaded, if it has online settings;
+    - otherwise in `install`.
+    """
 
     def __init__(self, isolation: Isolation) -> None:
         self._isolation = isolation
         self._is_online = True
-        self._are_writes_confined = False
-        self._has_left_network = False
+        self._are_writes_confined = False  # by the kernel
+        self._has_left_network = False  # so the kernel also blocks libraries and programs
         self._sockets: dict[int, int] = {}  # the inode of each descriptor that the settings have connected
+        # The hook keeps this dictionary, so change it in place.
         self._checks = {
             "open": self._check_open,
             "sqlite3.connect": self._check_database,
@@ -88,10 +111,8 @@ class _Guard:
     def install(self, *, may_mount: bool) -> None:
         isolation = self._isolation
         isolation.directory.mkdir(parents=True, exist_ok=True)
-        if not isolation.may_write(of_content(os.environ.get("TMPDIR") or "/tmp")):
-            (isolation.directory / "tmp").mkdir(exist_ok=True)
-            os.environ["TMPDIR"] = str(isolation.directory / "tmp")
-        tempfile.tempdir = None  # so that it reads TMPDIR again
+        _use_own_temporary_directory(isolation)
+        # The network comes before the writes: leaving it may write below /proc.
         if isolation.has_online_settings:
             self._checks["socket.connect"] = self._remember_socket
         elif not isolation.has_services:
@@ -113,10 +134,11 @@ class _Guard:
             return
         self._is_online = False
         self._has_left_network = kernel.leave_network()
-        self._checks |= dict.fromkeys(_CONNECTIONS, self._check_connection)
-        self._checks |= dict.fromkeys(_LOOKUPS, self._check_lookup)
-        self._checks |= dict.fromkeys(_PROGRAMS, self._check_program)
-        self._checks |= dict.fromkeys(_SIGNALS, self._check_signal)
+        # This also replaces `_remember_socket`.
+        self._checks.update(dict.fromkeys(_CONNECTIONS, self._check_connection))
+        self._checks.update(dict.fromkeys(_LOOKUPS, self._check_lookup))
+        self._checks.update(dict.fromkeys(_PROGRAMS, self._check_program))
+        self._checks.update(dict.fromkeys(_SIGNALS, self._check_signal))
         for descriptor, inode in self._sockets.items():
             with suppress(OSError):  # it is closed already
                 _disconnect(descriptor, inode)
@@ -136,8 +158,8 @@ class _Guard:
             self._check_path(event, path)
 
     def _check_change(self, event: str, arguments: tuple[Any, ...]) -> None:
-        for resolve, *positions in _CHANGES[event]:
-            self._check_path(event, resolve(*(arguments[position] for position in positions)))
+        for path in _CHANGES[event]:
+            self._check_path(event, path.real_path(arguments))
 
     def _check_path(self, event: str, path: str) -> None:
         if self._isolation.may_write(path):
@@ -185,6 +207,13 @@ class _Guard:
         if not is_confined or not callers.is_starting() or callers.running_migration():
             self._isolation.refuse("program", f"it runs {program}")
         self._isolation.record("program", f"it runs {program}")  # the kernel may make it fail
+
+
+def _use_own_temporary_directory(isolation: Isolation) -> None:
+    if not isolation.may_write(of_content(os.environ.get("TMPDIR") or "/tmp")):
+        (isolation.directory / "tmp").mkdir(exist_ok=True)
+        os.environ["TMPDIR"] = str(isolation.directory / "tmp")
+    tempfile.tempdir = None  # so that it reads TMPDIR again
 
 
 def _is_address(host: str) -> bool:

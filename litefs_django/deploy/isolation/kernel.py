@@ -19,7 +19,7 @@ _RESTRICT_SELF = 446
 _GET_VERSION = 1
 _PATH_BENEATH = 1
 _WRITE_FILE = 1 << 1
-_CHANGE_DIRECTORY = (1 << 14) - (1 << 4)  # from REMOVE_DIR to REFER
+_CHANGE_DIRECTORY = sum(1 << bit for bit in range(4, 14))  # each right from REMOVE_DIR to REFER
 _TRUNCATE = 1 << 14  # since version 3
 _CONNECT_TCP = 1 << 1  # since version 4
 _NO_NEW_PRIVS = 38
@@ -48,7 +48,8 @@ def leave_network() -> bool:
         return True
     if _landlock_version() < 4:
         return False
-    return _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})
+    file_rights = 0
+    return _restrict(struct.pack("QQ", file_rights, _CONNECT_TCP), {})
 
 
 def count_refused_connections() -> int:
@@ -85,7 +86,8 @@ def _restrict(handled: bytes, allowed: dict[str, int]) -> bool:
     try:
         for path in filter(os.path.isdir, allowed):
             directory = os.open(path, os.O_PATH)
-            _system_call(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed[path], directory), 0)
+            rule = struct.pack("=Qi", allowed[path], directory)  # a struct landlock_path_beneath_attr
+            _system_call(_ADD_RULE, ruleset, _PATH_BENEATH, rule, 0)
             os.close(directory)
         ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))  # Landlock requires it
         return _system_call(_RESTRICT_SELF, ruleset, 0) == 0

@@ -32,13 +32,17 @@ _real_lstat = os.lstat
 
 
 class StandIns:
-    """Replaces the file functions of Python. Each replacement gets the original as `call`, and may change its path."""
+    """Replaces the file functions of Python. Each replacement gets the original as `call`, and may change its path.
+
+    Each passes its path through `_for_reading` or `_for_writing`. These return the same object if the path gets no
+    stand-in. A path that is relative to a descriptor (`dir_fd`) gets none, unless the replacement resolves it first.
+    """
 
     def __init__(self, isolation: Isolation, *, is_confined: bool) -> None:
         self._is_confined = is_confined  # the kernel refuses outside writes, too
         self._isolation = isolation
-        self._known: dict[str, str] = {}  # by the absolute path as the site spells it
-        self._removed: set[str] = set()  # real paths, which still exist
+        self._written: dict[str, str] = {}  # this process's stand-ins, by the absolute path as the site spells it
+        self._removed: set[str] = set()  # the real paths that the site believes it has removed
 
     def install(self) -> None:
         _wrap(self._open, "open", builtins, io)
@@ -87,25 +91,34 @@ class StandIns:
 
     def _mkdir(self, call: _Function, path: Any, mode: int = 0o777, *, dir_fd: Any = None) -> None:
         if self._removed and real_paths.of_entry(path, dir_fd) in self._removed:
+            # The site expects no error, but the real directory still exists.
             return
-        own = self._for_reading(path) if dir_fd is None else path
-        if dir_fd is None and not os.path.lexists(path):
-            own = self._for_writing(path, needs_content=False)
-        if own is path or not os.path.isdir(own):  # another process of the run may have made it
-            call(own, mode, dir_fd=dir_fd)
+        if dir_fd is not None:
+            call(path, mode, dir_fd=dir_fd)
+            return
+        own = self._for_reading(path) if os.path.lexists(path) else self._for_writing(path, needs_content=False)
+        has_stand_in = own is not path
+        if has_stand_in and os.path.isdir(own):  # another process of the run may have made it
+            return
+        call(own, mode)
 
-    def _rename(self, call: _Function, src: Any, dst: Any, **kwargs: Any) -> None:
-        # `kwargs` are descriptors of directories. Such a call gets no stand-ins.
-        if not kwargs and _gets_stand_ins():
+    def _rename(self, call: _Function, src: Any, dst: Any, **dir_fds: Any) -> None:
+        if dir_fds:
+            call(src, dst, **dir_fds)
+            return
+        if _gets_stand_ins():
+            # Move a copy of an outside file, as when a log is rotated. The real file stays.
             if self._is_outside(src) and os.path.isfile(src):
                 src = self._for_writing(src, needs_content=True)
+            # If the source is still outside, the guard refuses the call, and the target needs no stand-in.
             if self._is_outside(dst) and not self._is_outside(src):
                 dst = self._for_writing(dst, needs_content=False)
-        elif not kwargs:
+        else:
+            # A view or a migration may move an existing stand-in, but gets a new one only in /tmp (DESIGN.md, rule 3).
             src = self._for_reading(src)
             if self._isolation.is_in_own_tmp(real_paths.of_entry(dst)):
                 dst = self._for_writing(dst, needs_content=False)
-        call(src, dst, **kwargs)
+        call(src, dst)
 
     def _remove(self, call: _Function, path: Any, *, dir_fd: Any = None) -> None:
         """Only note the removal of an outside file, where the call gets stand-ins. The real file stays."""
@@ -147,9 +160,12 @@ class StandIns:
         name = os.fsdecode(path)
         if self._isolation.is_in_own_tmp(name):  # another process of the node may have written it
             own = self._isolation.stand_in(os.path.normpath(name))
+            # A real directory wins, because its stand-in has only the new files.
             if _mode(own) and not stat.S_ISDIR(_mode(name)):
                 return own
-        return self._known.get(os.path.abspath(path), path) if self._known else path
+        if not self._written:  # the usual case, which needs no absolute path
+            return path
+        return self._written.get(os.path.abspath(path), path)
 
     def _for_writing(self, path: Any, *, needs_content: bool) -> Any:
         """Return the path's stand-in if it gets one, or else the path itself. `needs_content` copies the real file."""
@@ -159,7 +175,8 @@ class StandIns:
         if self._isolation.may_write(real):
             return path
         entry = real_paths.of_entry(path)
-        if self._isolation.may_write(entry) and os.path.isfile(real):  # a link in the copy of the project
+        if self._isolation.may_write(entry) and os.path.isfile(real):
+            # The copy of the project has a link in place of this file (project_copy.py). Replace it by a copy.
             _copy(real, entry, os.replace)
             return path
         if not (self._isolation.is_in_own_tmp(real) or _gets_stand_ins()):
@@ -170,7 +187,7 @@ class StandIns:
             return own
         if needs_content and not os.path.exists(own) and _is_small_file(real):
             _copy(real, own, os.link)
-        self._known[os.path.abspath(path)] = own
+        self._written[os.path.abspath(path)] = own
         return own
 
     def _new_stand_in(self, real: str) -> str:
@@ -193,6 +210,7 @@ class StandIns:
             if not _is_small_file(real) and not self._isolation.has_services:
                 return name
             # Not with SQLite's backup: even a reader creates files beside a database.
+            # The database comes last, because other processes use the copy as soon as that file exists.
             for suffix in ("-wal", "-journal", ""):
                 with suppress(FileNotFoundError):
                     _copy(real + suffix, own + suffix, os.link)
@@ -208,6 +226,7 @@ class StandIns:
             if real is None or self._isolation.may_write(real) or real_paths.is_read_only(name):
                 return sqlite3.SQLITE_OK
         self._isolation.record("file", f"it attaches {name or 'another database'}")
+        # The statement may only read, or name an allowed file. If the kernel blocks outside writes, let it decide.
         return sqlite3.SQLITE_OK if self._is_confined else sqlite3.SQLITE_DENY
 
 
@@ -248,7 +267,10 @@ def _is_small_file(path: str) -> bool:
 
 
 def _copy(source: str, target: str, publish: Callable[[str, str], None]) -> None:
-    """Copy a file, and give it its name with `publish`, so that no other process of the run sees a partial copy."""
+    """Copy a file, and give it its name with `publish`, so that no other process of the run sees a partial copy.
+
+    With os.link, an existing target stays. With os.replace, it is replaced.
+    """
     with tempfile.TemporaryDirectory(dir=os.path.dirname(target)) as directory:
         copy = shutil.copy(source, directory)
         with suppress(FileExistsError):  # another process was faster
