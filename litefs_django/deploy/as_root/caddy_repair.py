@@ -22,14 +22,14 @@ from pathlib import Path
 _COPIES = "litefs-copies"
 _WRITE_TIME = 1.0  # seconds in which a running Caddy finishes the files that it has begun
 _PEM = re.compile(rb"(-----BEGIN [A-Z ]+-----[A-Za-z0-9+/=\s]+-----END [A-Z ]+-----\s*)+")
-# The directories with keys, and the suffixes of the files that belong to each key.
+# The directories with keys, and the suffixes of the files that belong to each key. Messages name the first.
 _KINDS = {
     "certificates/*/*": (".crt", ".key", ".json"),
     "acme/*/users/*": (".key", ".json"),
     "pki/authorities/*": (".crt", ".key"),
 }
 
-Group = list[Path]  # files that are only usable together, relative to the storage
+Group = list[Path]  # files in one directory that are only usable together, relative to the storage
 
 
 def repair(storage: Path, *, is_starting: bool) -> None:
@@ -39,6 +39,7 @@ def repair(storage: Path, *, is_starting: bool) -> None:
     groups = [*_groups(storage), *([path.relative_to(storage)] for path in single_files)]
     damaged = [group for group in groups if not _is_usable(storage, group)]
     if is_starting:
+        # No Caddy runs, so each lock is stale.
         shutil.rmtree(storage / "locks", ignore_errors=True)
     elif damaged:
         time.sleep(_WRITE_TIME)
@@ -84,8 +85,9 @@ def _groups(root: Path) -> Iterator[Group]:
     """Yield each group of which at least one file exists."""
     for pattern, suffixes in _KINDS.items():
         files = (path.relative_to(root) for path in root.glob(f"{pattern}/*") if path.suffix in suffixes)
-        for first in sorted({path.with_suffix(suffixes[0]) for path in files}):
-            yield [first.with_suffix(suffix) for suffix in suffixes]
+        # Each group has a key. A name without its suffix would not do: that of a domain contains dots.
+        for key in sorted({path.with_suffix(".key") for path in files}):
+            yield [key.with_suffix(suffix) for suffix in suffixes]
 
 
 def _is_usable(root: Path, group: Group) -> bool:
@@ -97,8 +99,8 @@ def _is_usable(root: Path, group: Group) -> bool:
                 json.loads(content)
             elif not _PEM.fullmatch(content):
                 return False
-        if group[0].suffix == ".crt":
-            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(root / group[0], root / group[1])
+        for certificate in (root / name for name in group if name.suffix == ".crt"):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, certificate.with_suffix(".key"))
     except (FileNotFoundError, ValueError, ssl.SSLError):
         return False
     return True
@@ -106,8 +108,9 @@ def _is_usable(root: Path, group: Group) -> bool:
 
 def _remove_issued(storage: Path, group: Group) -> None:
     """If this is the root of a local authority, remove what it has signed. Caddy would keep using that."""
-    if group[0].match("pki/authorities/*/root.crt"):
-        shutil.rmtree(storage / "certificates" / group[0].parent.name, ignore_errors=True)
+    if any(name.match("pki/authorities/*/root.crt") for name in group):
+        authority = group[0].parent.name
+        shutil.rmtree(storage / "certificates" / authority, ignore_errors=True)
         _remove(storage, [name.with_stem("intermediate") for name in group])
 
 
