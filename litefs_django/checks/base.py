@@ -27,17 +27,19 @@ def check(
 ) -> Callable[[Callable[[T], Iterable[CheckMessage]]], Callable[..., list[CheckMessage]]]:
     """Register a function that gets the result of `given` and yields messages. It is skipped if that result is false.
 
-    `litefs_check` reports the messages under `subject`.
+    `litefs_check` reports the messages under `subject`. The function's name then refers to the registered check, which
+    needs no arguments, calls `given` itself, and returns a list.
     """
 
     def decorate(function: Callable[[T], Iterable[CheckMessage]]) -> Callable[..., list[CheckMessage]]:
         @register(TAG, f"litefs_{subject}", deploy=deploy)
-        def run(app_configs: object, **kwargs: Any) -> list[CheckMessage]:
+        def run(app_configs: object = None, **kwargs: Any) -> list[CheckMessage]:
             found = given()
             if not found or (linux_only and sys.platform != "linux"):
                 return []
             return list(function(found))
 
+        # Only now: `register` requires **kwargs, and would see the signature of the wrapped function.
         return update_wrapper(run, function)
 
     return decorate
@@ -47,8 +49,11 @@ def also_check(subject: str, given: Callable[[], object], *, deploy: bool = Fals
     """Like `check`, but leave the function unchanged: a deploy and `litefs_check --site` call it without LiteFS."""
 
     def decorate(function: Warnings) -> Warnings:
-        register_check = check(subject, given, deploy=deploy)
-        register_check(wraps(function)(lambda found: function()))
+        @wraps(function)
+        def without_argument(found: object) -> Iterable[CheckMessage]:
+            return function()
+
+        check(subject, given, deploy=deploy)(without_argument)
         return function
 
     return decorate

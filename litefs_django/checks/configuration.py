@@ -110,7 +110,7 @@ def _listed_name() -> str:
 
 def refuse_disabled_node() -> None:
     """Raise LiteFSError if a server on this node would use a database of its own."""
-    for message in check_disabled_node(None):
+    for message in check_disabled_node():
         if not message.is_silenced():
             raise LiteFSError(f"The server does not start. ({message.id}) {message.msg} {message.hint}")
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
+from enum import Enum
 from pathlib import Path
 
 from django.conf import global_settings, settings
@@ -29,13 +30,21 @@ from litefs_django.checks.setups import Setup, current_setup
 from litefs_django.checks.threads import load_applications, thread_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
-_SQLITE = "SQLite database"
+_SQLITE_HEADER = b"SQLite format 3\0"
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
 _LOCAL_SERVER = re.compile(
     r"(?P<scheme>(rediss?|valkeys?|(py)?amqps?)://)?(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(/.*)?"
     r"|(?P<socket>(unix|redis\+socket):.+)"
 )
+
+
+class _Data(Enum):
+    """A kind of data that LiteFS does not replicate. The value is its name in a message."""
+
+    SQLITE = "SQLite database"
+    TANTIVY = "search index (Tantivy)"
+    WHOOSH = "search index (Whoosh)"
 
 
 def local_data_warnings() -> list[CheckMessage]:
@@ -86,17 +95,17 @@ def _find_data_files() -> Iterator[CheckMessage]:
         if path.absolute() in seen:
             continue
         kind = _kind_of_data(path)
-        if not kind:
+        if kind is None:
             continue
         seen.add(path.absolute())
-        if kind == _SQLITE:
+        if kind is _Data.SQLITE:
             hint = (
                 "Store this data in a database listed in DATABASES (for Huey: litefs_django.huey.DatabaseHuey), or in "
                 "a service that all nodes use."
             )
         else:
             hint = "Put the index on a shared disk, rebuild it regularly on each node, or use a search service."
-        yield Warning(f"{origin}: {str(path)!r} is a {kind}, which LiteFS does not replicate.", hint=hint)
+        yield Warning(f"{origin}: {str(path)!r} is a {kind.value}, which LiteFS does not replicate.", hint=hint)
 
 
 def _paths_in_settings() -> Iterator[tuple[str, Path]]:
@@ -119,7 +128,7 @@ def _paths_beside_databases() -> Iterator[tuple[str, Path]]:
 
 def _is_copy(path: Path) -> bool:
     """Return True if this is the database of a Django site, for example a backup."""
-    if _kind_of_data(path) == _SQLITE:
+    if _kind_of_data(path) is _Data.SQLITE:
         # With "immutable", SQLite takes no lock and creates no file.
         with suppress(sqlite3.Error), closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as connection:
             connection.execute("SELECT 1 FROM django_migrations")
@@ -137,17 +146,16 @@ def _texts(value: object) -> list[str]:
     return [text for _, text in find_texts("", as_plain(value))]
 
 
-def _kind_of_data(path: Path) -> str:
-    """Return the kind of data at this path, "" if there is none of these."""
+def _kind_of_data(path: Path) -> _Data | None:
     try:
         if path.is_file():
             with path.open("rb") as file:
-                return _SQLITE if file.read(16) == b"SQLite format 3\0" else ""
+                return _Data.SQLITE if file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER else None
         if (path / ".managed.json").is_file():
-            return "search index (Tantivy)"
-        return "search index (Whoosh)" if any(path.glob("_*_[0-9]*.toc")) else ""
+            return _Data.TANTIVY
+        return _Data.WHOOSH if any(path.glob("_*_[0-9]*.toc")) else None
     except (OSError, ValueError):  # not a path
-        return ""
+        return None
 
 
 def _find_data_directories() -> Iterator[CheckMessage]:
@@ -233,7 +241,7 @@ def _find_secret_key() -> Iterator[CheckMessage]:
         hint = "Copy the file to all nodes before you start them."
     for path in _project_files():
         with suppress(OSError):
-            # A newline may follow.
+            # The size rules out most files without reading them. A line break of up to two bytes may follow the key.
             if path.is_file() and 0 <= path.stat().st_size - len(key) <= 2 and path.read_bytes().strip() == key:
                 yield Warning(
                     f"SECRET_KEY: the site reads it from {str(path)!r}. With another key on each node, visitors are "
