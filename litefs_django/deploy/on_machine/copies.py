@@ -54,22 +54,26 @@ def export(
     directory.mkdir(mode=0o700, parents=True)
     wanted = [alias for alias in names() if aliases is None or alias in aliases]
     chosen = [alias for alias in wanted if connections[alias].introspection.table_names()]
-    needed = sum(_size(alias) for alias in chosen) + layout.SPARE_SPACE
+    size = sum(_size(alias) for alias in chosen)
     if together_with:
-        needed += (conf.read().mount_path / together_with).stat().st_size
+        _require_space(directory, size + (conf.read().mount_path / together_with).stat().st_size)
+        others = {alias: directory / names()[alias] for alias in chosen}
+        call_command("litefs_export", together_with, directory / together_with, verbosity=0, others=others)
+    else:
+        _require_space(directory, size)
+        for alias in chosen:
+            target = directory / names()[alias]
+            call_command("litefs_export", alias, target, interactive=False, verbosity=0, is_checked=is_checked)
+    return chosen
+
+
+def _require_space(directory: Path, size: int) -> None:
+    needed = size + layout.SPARE_SPACE
     free = shutil.disk_usage(directory).free
     if free < needed:
         raise DeployError(
             f"A copy of the database needs {filesizeformat(needed)}, and the disk has {filesizeformat(free)} free."
         )
-    if together_with:
-        others = {alias: directory / names()[alias] for alias in chosen}
-        call_command("litefs_export", together_with, directory / together_with, verbosity=0, others=others)
-        return chosen
-    for alias in chosen:
-        target = directory / names()[alias]
-        call_command("litefs_export", alias, target, interactive=False, verbosity=0, is_checked=is_checked)
-    return chosen
 
 
 def copy_for_reading(aliases: list[str] | None) -> None:
@@ -124,6 +128,7 @@ def _unpack_directories(directory: Path) -> None:
 
 def _export_uploads(directory: Path) -> None:
     """Export the uploads from the copies in `directory`, so that they match the rows."""
+    # The uploads are in these copies, so they need at most as much space again.
     copies_size = sum(path.stat().st_size for path in directory.iterdir())
     if shutil.disk_usage(directory).free < layout.SPARE_SPACE + copies_size:
         raise DeployError("The disk has too little free space for a copy of the uploads.")

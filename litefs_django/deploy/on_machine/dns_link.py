@@ -19,7 +19,8 @@ from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.deploy import layout
 from litefs_django.deploy.records.files import Briefing, State
 
-_TIMEOUT = 1.0  # seconds
+_TIMEOUT = 1.0  # seconds, for the other machines
+_STATUS_TIMEOUT = 3.0  # for this node's supervisor
 _BRIEFING_LIFETIME = 8.0  # the permission to change records ends by itself if this process stops
 _RESTART_TIME = 10.0  # without a state, after which the service counts as stopped
 _FIX = "Deploy again. If that does not help, read `litefs_deploy logs`."
@@ -67,7 +68,7 @@ class DnsLink:
         states = call_for_each(config.others, self._ask, _TIMEOUT)
         # The lifetime begins before the request, so that a slow answer cannot extend the permission.
         expires = time.monotonic() + _BRIEFING_LIFETIME
-        status = ask_own_status(config.run_path, 3 * _TIMEOUT)
+        status = ask_own_status(config.run_path, _STATUS_TIMEOUT)
         Briefing(
             expires=expires,
             may_change=is_in_charge(status, [config.name, *config.others]),

@@ -19,11 +19,15 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.machine_files import read_number
 
 _INTERVAL = 1.0  # seconds
-_TIMEOUT = 1.0
+_TIMEOUT = 1.0  # for each step of a request
 
 
 class Peers:
-    """Follows the other machines in background threads, which call `on_change` when a public attribute changes."""
+    """Follows the other machines in background threads, which call `on_change` when a public attribute changes.
+
+    In the first phase, one thread repeats `ask_all` until `is_known`. Then each machine's own thread takes over, in
+    `follow`. Both attributes change in one direction only, so they can be read without the lock.
+    """
 
     def __init__(self, config: SupervisorConfig, on_change: Callable[[], None]) -> None:
         self.newest = read_number(layout.NEWEST_GENERATION)  # the highest that any machine has reported
@@ -33,7 +37,7 @@ class Peers:
         self._machines = {
             name: RepeatedChecks(config.applications[name], config.https_identity) for name in config.others
         }
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # keeps two answers from lowering `newest`
         self._first_contact = Loop("first-contact", self.ask_all, _INTERVAL)
 
     def start(self) -> None:
@@ -45,7 +49,8 @@ class Peers:
     def ask_all(self) -> None:
         """Ask all machines at once, and set `is_known` if the result can be trusted."""
         # The quickest answer is not enough for a start: that machine may have missed a deploy, too.
-        answers = call_for_each(self._machines, self._ask, 2 * _TIMEOUT)
+        timeout = 2 * _TIMEOUT  # that timeout applies to the connection and to the answer separately
+        answers = call_for_each(self._machines, self._ask, timeout)
         if self.is_known or any(answers.values()) or self._needs_no_answer():
             self.is_known = True
             self._first_contact.stop()

@@ -30,14 +30,17 @@ class NeedsOnlineSettings(Exception):
 
 
 class IsolatedSite:
-    """The site on the copies in the directory `databases`. Its methods may raise NeedsOnlineSettings."""
+    """The site on the copies in the directory `databases`.
+
+    Call `migrate` first, and then `find_flaws`, which depends on its result. Both may raise NeedsOnlineSettings.
+    """
 
     def __init__(self, databases: Path, temporary: Path, *, has_online_settings: bool) -> None:
         self._databases = databases
         self._isolation = Isolation(temporary, [databases], has_online_settings=has_online_settings)
         self._variables = layout.offline_variables(databases) | self._isolation.variables() | {layout.REHEARSAL: "1"}
         self.untried: list[str] = []  # a sentence for each step without a valid result
-        self.is_migrated = False
+        self.is_migrated = False  # all migrations have run, perhaps with a refusal that they have caught
 
     def migrate(self) -> None:
         """Migrate the copies. Raise DeployError if the migrations fail for a reason of their own."""
@@ -101,7 +104,8 @@ class IsolatedSite:
         free = filesizeformat(shutil.disk_usage(self._databases).free)
         command = [*ISOLATED_PYTHON, "manage.py", *arguments]
         variables = os.environ | self._variables
-        deadline = time.time() + _PATIENCE
+        # This uses the wall clock, because the time of a refusal is that of a file.
+        end_of_patience = time.time() + _PATIENCE
         # The task's own stdout is for its result.
         output = subprocess.DEVNULL if is_quiet else sys.stderr
         with subprocess.Popen(command, env=variables, stdout=output, stderr=output) as process:
@@ -110,7 +114,7 @@ class IsolatedSite:
                     process.kill()
                     raise DeployError(f"The migrations need more than the {free} that the disk has free.")
                 refused_at = self._isolation.last_refusal_time()
-                if refused_at is not None and refused_at > deadline:
+                if refused_at is not None and refused_at > end_of_patience:
                     process.kill()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_POLL_INTERVAL)

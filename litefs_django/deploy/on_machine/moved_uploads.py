@@ -31,7 +31,7 @@ from litefs_django.directories.tree import Entry
 _BATCH = 500  # markers in one transaction
 _NAME_MAX = 255  # bytes in each part of a path
 _MAX_LISTED = 10  # failures in the message
-_ROW = "row "  # begins the mark of a copied file: "row KEY TIME NAME"
+_ROW = "row "  # begins the mark of a copied file
 
 
 class _NotMovable(Exception):
@@ -58,7 +58,7 @@ def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
         marks = _row_marks(store)
         replaceable = _names_in(marks)
         for file in _rows().exclude(name=None).exclude(name__startswith=DELETED).order_by("pk"):
-            mark = f"{_ROW}{file.pk} {file.created.timestamp()} {file.name}"
+            mark = _mark_of(file)
             if mark in marks:
                 continue
             try:
@@ -162,7 +162,13 @@ def _row_marks(store: Store) -> set[str]:
     return {mark for (mark,) in store.query(lambda tree: tree.rows(sql, MEDIA, f"{_ROW}%"))}
 
 
+def _mark_of(file: Any) -> str:
+    """Return the mark of an upload's row. A file that replaces another under the same name gets another mark."""
+    return f"{_ROW}{file.pk} {file.created.timestamp()} {file.name}"
+
+
 def _names_in(marks: set[str]) -> set[str]:
+    """Return the names in these results of `_mark_of`. A name comes last, because it may contain spaces."""
     return {mark.split(" ", maxsplit=3)[-1] for mark in marks}
 
 

@@ -2,11 +2,12 @@
 
 The result is a *lease*: a directory with one empty file for each Unix time at which the server counts as ready. Caddy
 looks for the file of the current second. Only the next seconds have one, so the lease expires if this process hangs.
+
+Only the names of the files use the wall clock, because Caddy has no other. All durations use the monotonic clock.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import select
 import socket
@@ -22,9 +23,10 @@ from litefs_django._litefs.system.threads import Loop, run_in_thread
 
 # Seconds.
 _INTERVAL = 0.5  # between the starts of two checks
+_MIN_PAUSE = 0.1  # between two checks
 _PROMPT = 0.1  # a slower check continues in its own thread
 _SILENCE = 2.0  # the next check ends the lease after this long without an answer
-_AHEAD = 2.5  # the lease can outlast this process by this much; the other Caddys need 0.5 more
+_AHEAD = 2.5  # the lease can outlast this process by this much; the other Caddys notice its end 0.5 s later
 _LONGEST = _SILENCE + 1  # the lease can outlast an answer by this much, because each file covers a whole second
 _TIMEOUT = 10.0
 
@@ -32,15 +34,18 @@ _REQUEST = b"GET /litefs/readiness HTTP/1.1\r\nHost: localhost\r\nPrefer: return
 
 
 class ReadyLease:
-    """Keeps the lease in `directory`, for as long as the server at the Unix socket `server` is ready."""
+    """Keeps the lease in `directory`, for as long as the server at the Unix socket `server` is ready.
+
+    Checks overlap, so several threads report results. The last one to arrive counts.
+    """
 
     def __init__(self, directory: Path, server: Path, has_server: Callable[[], bool]) -> None:
         self._directory = directory
         self._server = server
         self._has_server = has_server
-        self._ready_at = -math.inf  # the time of the last answer, if that was a 200
-        self._seconds: range | None = None  # the Unix times that have a file
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # protects the next two fields, and the files
+        self._ready_at: float | None = None  # the time of the last answer; None unless that was a 200
+        self._seconds: range | None = None  # the Unix times that have a file; None if that is unknown
         self._loop = Loop("ready-lease", self.check, _INTERVAL)
 
     def start(self) -> None:
@@ -52,7 +57,7 @@ class ReadyLease:
         has_server = self._has_server()
         with self._lock:
             if not has_server:
-                self._ready_at = -math.inf
+                self._ready_at = None
             self._write_files()
         connection = self._send() if has_server else None
         if connection is not None:
@@ -61,7 +66,8 @@ class ReadyLease:
             else:
                 # Checks overlap, so that a slow one does not delay the next.
                 run_in_thread(partial(self._receive, connection))
-        self._loop.interval = max(_PROMPT, began + _INTERVAL - time.monotonic())
+        # The loop's pause follows this check, so subtract the time that the check has taken.
+        self._loop.interval = max(_MIN_PAUSE, began + _INTERVAL - time.monotonic())
 
     def _send(self) -> socket.socket | None:
         try:
@@ -84,7 +90,7 @@ class ReadyLease:
                 if is_ready and self._has_server():
                     self._ready_at = time.monotonic()
                 else:
-                    self._ready_at = -math.inf
+                    self._ready_at = None
                 self._write_files()
             # Read the rest, because a server may log a response that it cannot finish.
             while _read(connection):
@@ -92,11 +98,14 @@ class ReadyLease:
 
     def _leased_seconds(self) -> range:
         """Return the Unix times that should have a file now."""
+        if self._ready_at is None:
+            return range(0)
         silence = time.monotonic() - self._ready_at
         if silence > _SILENCE:
             return range(0)
         now = time.time()
         end = now + min(_AHEAD, _LONGEST - silence)
+        # Both ends are rounded down: the current second has a file, and no file covers a time after `end`.
         return range(int(now), int(end))
 
     def _write_files(self) -> None:

@@ -37,11 +37,15 @@ class RefusingConnection(sqlite3.Connection):
 
     def check(self, sql: str, parameters: Any) -> tuple[StatementKind, str]:
         """Return the statement's kind and the SQL to run, or raise the backend's error."""
-        # A path that a migration takes from DATABASES is among the copies now, and on the mount later.
-        for directory in (settings.ONLINE_LITEFS["MOUNT_PATH"], os.environ["LITEFS_OFFLINE_PATH"]):  # type: ignore[misc]
-            self.database_file = SimpleNamespace(settings=SimpleNamespace(mount_path=Path(directory)))
-            checked = check_statement(self, sql, parameters)  # type: ignore[arg-type]
-        return checked
+        # The backend refuses some statements that name a file on the mount. A migration may spell that path out, or
+        # take it from DATABASES. In the second case, the path is among the copies now, and on the mount later.
+        self._check_with_mount(settings.ONLINE_LITEFS["MOUNT_PATH"], sql, parameters)  # type: ignore[misc]
+        return self._check_with_mount(os.environ["LITEFS_OFFLINE_PATH"], sql, parameters)
+
+    def _check_with_mount(self, mount_path: str, sql: str, parameters: Any) -> tuple[StatementKind, str]:
+        # `check_statement` reads the mount's path from this attribute.
+        self.database_file = SimpleNamespace(settings=SimpleNamespace(mount_path=Path(mount_path)))
+        return check_statement(self, sql, parameters)  # type: ignore[arg-type]
 
     def cursor(self, factory: Any = None) -> Any:
         if factory not in (None, SQLiteCursorWrapper):

@@ -23,6 +23,7 @@ from litefs_django.deploy.on_machine.caddy_check import CaddyCheck
 from litefs_django.deploy.on_machine.dns_link import DnsLink
 from litefs_django.deploy.on_machine.generations import Peers
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text
+from litefs_django.deploy.on_machine.orders import ServerState
 
 _INTERVAL = 2.0  # seconds
 _PEER_INTERVAL = 15.0
@@ -32,9 +33,10 @@ _TIMEOUT = 3.0
 class _Server(NamedTuple):
     """The server's state. It is replaced as a whole, because another thread reads it."""
 
-    state: str
+    state: ServerState
     release: Path
     is_held: bool
+    paused_until: float | None = None  # while requests wait for a migration, the time at which the first ones give up
 
 
 class Reporter:
@@ -49,8 +51,7 @@ class Reporter:
         self._caddy = CaddyCheck(config.name)
         self._dns = DnsLink(config)
         self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
-        self._paused_until = 0.0  # while requests wait for a migration, the time at which the first ones give up
-        self._sent: dict[str, object] = {}  # the last report of each source
+        self._sent: dict[str, object] = {}  # the last report of each source; only that source's thread uses it
         self._loops = [
             Loop("server-report", self.report_server, _INTERVAL),
             Loop("jobs-report", self.report_jobs, _INTERVAL),
@@ -63,24 +64,22 @@ class Reporter:
         for loop in self._loops:
             loop.start().wake()
 
-    def set_server(self, state: str, release: Path, *, is_held: bool) -> None:
+    def set_server(self, state: ServerState, release: Path, *, is_held: bool) -> None:
         """Report the server's state in the background. `is_held` is True if no server runs, on purpose."""
         # A pause begins with a hold, and includes the start after it.
-        if state == "held":
-            if not self._paused_until:
-                self._paused_until = time.monotonic() + layout.MAX_WAIT
-        elif state != "starting":
-            self._paused_until = 0.0
-        self._server = _Server(state, release, is_held)
+        paused_until = self._server.paused_until if state in ("held", "starting") else None
+        if state == "held" and paused_until is None:
+            paused_until = time.monotonic() + layout.MAX_WAIT
+        self._server = _Server(state, release, is_held, paused_until)
         for loop in self._loops:
             loop.wake()
 
     def report_server(self) -> None:
         """Report the server's state, failing threads, and an unfinished command of litefs_deploy."""
-        state, release, is_held = self._server
+        state, release, is_held, paused_until = self._server
         node = self._config.name
         # All machines wait at once. A balancer that skipped them would fail the requests.
-        if time.monotonic() < self._paused_until:
+        if paused_until is not None and time.monotonic() < paused_until:
             layout.PAUSED.touch()
         else:
             layout.PAUSED.unlink(missing_ok=True)

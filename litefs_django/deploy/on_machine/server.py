@@ -1,14 +1,13 @@
 """The application of litefs_run: keeps the server of the current release running (../DESIGN.md, "The server").
 
 litefs_run keeps running across releases. So a deploy does not restart this process. It changes files and links, from
-which `read_order` derives what should run.
+which orders.py derives what should run.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-import os
 import shutil
 import signal
 import socket
@@ -16,9 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, NamedTuple
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.supervisor.os_signals import FORWARDED
@@ -28,7 +25,8 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.generations import Peers
-from litefs_django.deploy.on_machine.machine_files import read_number, read_text, without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_number, without_site_variables
+from litefs_django.deploy.on_machine.orders import Order, ReaderSource, ServerState, read_order
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
 from litefs_django.deploy.on_machine.sharing import mount_shared
@@ -40,45 +38,10 @@ logger = logging.getLogger(__name__)
 _START_TIMEOUT = 120.0  # seconds
 _RETRY_DELAY = 30.0  # after a release has failed to start
 _BACKLOG = 4096  # connections
+_READY = "ready"  # begins the name of the file that a gunicorn creates once it has loaded the site
 # gunicorn takes its LISTEN_FDS sockets from descriptor 3 upwards, as systemd passes them (sd_listen_fds(3)).
 _SOCKET = 3  # from litefs-site.socket
 _SECOND_SOCKET = 4  # for the requests that have waited, and for the readiness check
-
-
-class Order(NamedTuple):
-    """The state that the server should have."""
-
-    state: Literal["serving", "waiting", "held", "outdated", "stopped"]
-    release: Path
-    generation: int
-    reader: str = ""  # the read-only server's source, "mount" or "copy"; "none" forbids such a server
-
-
-def read_order(peers: Peers) -> Order:
-    """Return the state that this machine's files and the generations of the other machines call for."""
-    # Other threads set both values. This one comes first, because `newest` is complete only once it is True.
-    is_known = peers.is_known
-    # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
-    newest = peers.newest
-    is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
-    generation = read_number(layout.GENERATION)
-    release = layout.CURRENT.resolve()
-    is_outdated = newest > generation
-    reader = read_text(layout.HOLD_READER)
-    if is_held:
-        if is_outdated and reader == "mount":
-            # A deploy that has lost this machine goes on to migrate, so old code must not read the mount.
-            reader = "none"
-        return Order("held", release, generation, reader)
-    has_started_outdated = "LITEFS_OUTDATED" in os.environ
-    if is_outdated != has_started_outdated:
-        # Only a restart changes whether the node can be the primary. systemd starts it again.
-        return Order("stopped", release, generation)
-    if is_outdated:
-        return Order("outdated", release, generation)
-    if generation and is_known:
-        return Order("serving", release, generation, reader)
-    return Order("waiting", release, generation, reader)
 
 
 class _OrderChanged(Exception):
@@ -94,32 +57,46 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
-@dataclass
 class ServerRunner:
     """Starts and stops processes until they match the order, which a deploy gives through files.
 
     The server is the site's gunicorn. The reader is a second one that cannot write, and answers during a hold.
-    Each method that waits raises _OrderChanged as soon as the order changes.
+    A deploy with a hold gives these orders, and waits for each result in SERVER_STATUS or READER_STATUS:
+
+        serving, reader MOUNT   a reader starts beside the server
+        held, reader MOUNT      the room opens, and the server stops
+        held, reader COPY       a reader on the copies replaces the one on the mount
+        serving, a new release  the new server migrates and starts, takes the waiting requests, and ends the reader
+
+    Each method that waits raises _OrderChanged as soon as the order changes, and `run` begins again. So the fields
+    must describe the real processes at each wait. Only the main thread writes them.
     """
 
-    peers: Peers
-    reporter: Reporter
-    room: WaitingRoom
-    second_socket: socket.socket
-    changes: Changes
-    run_path: Path
-
-    def __post_init__(self) -> None:
-        self._is_stopping = False
-        self._server: subprocess.Popen[bytes] | None = None
-        self._release: Path | None = None  # of `_server`
+    def __init__(
+        self,
+        peers: Peers,
+        reporter: Reporter,
+        room: WaitingRoom,
+        second_socket: socket.socket,
+        changes: Changes,
+        run_path: Path,
+    ) -> None:
+        self._peers = peers
+        self._reporter = reporter
+        self._room = room
+        self._second_socket = second_socket
+        self._changes = changes
+        self._run_path = run_path
+        self._is_stopping = False  # never reset
+        self._server: subprocess.Popen[bytes] | None = None  # None after a planned stop, but not after a crash
+        self._last_release: Path | None = None  # of the last server; readers use it, also after that has stopped
         self._reader: subprocess.Popen[bytes] | None = None
-        self._reader_source = ""  # of the last attempt to start one
+        self._reader_source = ReaderSource.UNSET  # kept after a failed start, so that it is not repeated
         self._ending: list[subprocess.Popen[bytes]] = []  # have got SIGTERM, but still run
-        self._order = self._receive_order()
+        self._order = self._receive_order()  # the one that is being carried out
 
     def has_server(self) -> bool:
-        """Return True if a server runs. Thread-safe."""
+        """Return True if a server runs, as the main thread has last seen it. Any thread may call this."""
         server = self._server
         return server is not None and server.returncode is None
 
@@ -150,12 +127,12 @@ class ServerRunner:
         """Stop the server, and wait for its exit. During a hold, the waiting room takes over."""
         order = self._order
         # This comes first, because the server accepts no request while it finishes its last ones.
-        self.reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
+        self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
         if order.state == "held":
-            self.room.open()
+            self._room.open()
         else:
-            self.room.release(has_server=False)
-        if order.state != "held" or order.reader == "none":
+            self._room.release(has_server=False)
+        if order.state != "held" or order.reader is ReaderSource.FORBIDDEN:
             self._end_reader()
         self._end(self._server)
         self._server = None
@@ -163,28 +140,28 @@ class ServerRunner:
 
     def _idle(self) -> None:
         """Run at most a reader, until the order changes."""
-        if self._order.reader == "copy":
+        if self._order.reader is ReaderSource.COPY:
             self._replace_reader()
-        elif self._order.reader == "none":
-            write_atomically(layout.READER_STATUS, "none failed")
+        elif self._order.reader is ReaderSource.FORBIDDEN:
+            write_atomically(layout.READER_STATUS, f"{ReaderSource.FORBIDDEN} failed")
         self._write_state(self._order.state)
         self._sleep(math.inf)
 
     def _receive_order(self) -> Order:
         """Read the order. After SIGTERM, or after an order to stop, each further one is "stopped", too."""
-        order = read_order(self.peers)
+        order = read_order(self._peers)
         if order.state == "stopped" and not self._is_stopping:
             # The script `start` compares this file with the machine's own generation.
-            write_atomically(layout.NEWEST_GENERATION, str(self.peers.newest))
+            write_atomically(layout.NEWEST_GENERATION, str(self._peers.newest))
             self._is_stopping = True
         return Order("stopped", order.release, order.generation) if self._is_stopping else order
 
     def _serve(self) -> None:
         """Keep a server of the ordered release running, until the order changes."""
         # Only this start is planned. A later one follows a failure, which lasts until a server runs.
-        self.reporter.set_server("starting", self._order.release, is_held=self._server is None)
+        self._reporter.set_server("starting", self._order.release, is_held=self._server is None)
         if self._server is None:
-            if self._reader_source == "mount" and self._release != self._order.release:
+            if self._reader_source is ReaderSource.MOUNT and self._last_release != self._order.release:
                 # The reader's old code would see the migrations.
                 self._end_reader()
             self._wait_for_exits()
@@ -194,22 +171,21 @@ class ServerRunner:
                 self._announce_server()
                 self._wait_until(self._is_server_gone)
             else:
-                self.reporter.set_server("failed", self._order.release, is_held=False)
+                self._reporter.set_server("failed", self._order.release, is_held=False)
                 self._write_state("failed")
                 self._sleep(_RETRY_DELAY)
 
     def _start_release(self) -> bool:
         """Migrate and start the ordered release, unless it runs already. Return False if that fails."""
-        if self._release == self._order.release and not self._is_server_gone():
+        if self._last_release == self._order.release and not self._is_server_gone():
             return True
         self._write_state("starting")
         try:
-            mount_shared(self._order.release, self.run_path)
+            mount_shared(self._order.release, self._run_path)
         except (OSError, SupervisorError) as error:
             logger.error("cannot mount the shared directories: %s", error)
             return False
-        is_migrated = self._migrate()
-        if not is_migrated:
+        if not self._migrate():
             return False
         return self._replace_server()
 
@@ -218,12 +194,14 @@ class ServerRunner:
 
     def _announce_server(self) -> None:
         """Pass the waiting requests to the running server, and keep only the reader that the order wants."""
-        self.room.release(has_server=True)
-        self.reporter.set_server("serving", self._order.release, is_held=False)
-        if self._order.reader != "mount" or self._reader_source == "copy":
+        self._room.release(has_server=True)
+        self._reporter.set_server("serving", self._order.release, is_held=False)
+        prepares_hold = self._order.reader is ReaderSource.MOUNT
+        # A reader on the copies is left from the last hold, so its data is out of date.
+        if not prepares_hold or self._reader_source is ReaderSource.COPY:
             self._end_reader()
         self._write_state("serving")
-        if self._order.reader == "mount":
+        if prepares_hold:
             self._replace_reader()
         elif exists(layout.READER_COPY):
             # The last reader uses the copies until it exits.
@@ -245,33 +223,34 @@ class ServerRunner:
     def _replace_server(self) -> bool:
         """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
         variables = {"LISTEN_FDS": "2"}
-        process = self._start_gunicorn(self._order.release, self.second_socket, variables, descriptor=_SECOND_SOCKET)
+        process = self._start_gunicorn(self._order.release, self._second_socket, variables, descriptor=_SECOND_SOCKET)
         if process is None:
             return False
         self._end(self._server)
         self._server = process
-        self._release = self._order.release
+        self._last_release = self._order.release
         return True
 
     def _replace_reader(self) -> None:
         """Start the reader of the order, with the last server's release, and report the result to the deploy."""
         source = self._order.reader
-        if source != self._reader_source and self._release is not None:
+        if source != self._reader_source and self._last_release is not None:
             path = layout.RUN / f"{source}.socket"
-            process = self._start_reader(self._release, source, path)
-            self.room.reader = path if process else None
+            process = self._start_reader(self._last_release, source, path)
+            self._room.reader = path if process else None
             self._end(self._reader)
             self._reader = process
             self._reader_source = source
-        if source == "copy":
+        if source is ReaderSource.COPY:
             # The deploy migrates after this report, so the reader on the mount must be gone by then.
             self._wait_for_exits()
         state = "serving" if self._reader else "failed"
         write_atomically(layout.READER_STATUS, f"{source} {state}")
 
-    def _start_reader(self, release: Path, source: str, socket_path: Path) -> subprocess.Popen[bytes] | None:
+    def _start_reader(self, release: Path, source: ReaderSource, socket_path: Path) -> subprocess.Popen[bytes] | None:
+        # application.py recognizes a reader by LITEFS_COPY_PATH, even if that is empty.
         variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": ""}
-        if source == "copy":
+        if source is ReaderSource.COPY:
             variables["LITEFS_COPY_PATH"] = str(layout.READER_COPY)
         else:
             # Writes wait for the last requests of the reader on the mount, and a stream never ends.
@@ -282,10 +261,10 @@ class ServerRunner:
 
     def _end_reader(self) -> None:
         layout.READER_STATUS.unlink(missing_ok=True)
-        self.room.reader = None
+        self._room.reader = None
         self._end(self._reader)
         self._reader = None
-        self._reader_source = ""
+        self._reader_source = ReaderSource.UNSET
 
     def _start_gunicorn(
         self,
@@ -297,10 +276,10 @@ class ServerRunner:
         settings: str = layout.SETTINGS_MODULE,
     ) -> subprocess.Popen[bytes] | None:
         """Start gunicorn with `listener` as this descriptor. Return it once it has loaded the site, or else None."""
-        for stale in layout.RUN.glob("ready*"):
+        for stale in layout.RUN.glob(f"{_READY}*"):
             stale.unlink()
         # Each start has its own name, because a late worker of another start creates its file again.
-        ready = layout.RUN / f"ready-{time.monotonic_ns()}"
+        ready = layout.RUN / f"{_READY}-{time.monotonic_ns()}"
         # Popen can neither renumber a descriptor nor put the child's pid into a variable. So a shell does both,
         # and gets the listener as its stdin. It also sets the settings module, which `run` would overwrite.
         script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
@@ -332,12 +311,12 @@ class ServerRunner:
         """Wait for the condition or the timeout. Raise _OrderChanged if the order changes first."""
         deadline = time.monotonic() + timeout
         while not condition() and time.monotonic() < deadline:
-            self.changes.wait(deadline - time.monotonic())
+            self._changes.wait(deadline - time.monotonic())
             self._ending = [process for process in self._ending if process.poll() is None]
             if self._receive_order() != self._order:
                 raise _OrderChanged
 
-    def _write_state(self, state: str) -> None:
+    def _write_state(self, state: ServerState) -> None:
         release = self._order.release.name
         generation = self._order.generation
         hint = " (this machine has missed a deploy: see `litefs_deploy status`)" if state == "outdated" else ""
@@ -348,7 +327,7 @@ class ServerRunner:
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="server | %(message)s")
     config = SupervisorConfig.read(Path(sys.argv[1], "node.json"))
-    changes = Changes(layout.CURRENT, layout.HOLD_REQUESTS, layout.RUN / "ready")
+    changes = Changes(layout.CURRENT, layout.HOLD_REQUESTS, layout.RUN / _READY)
     changes.include_signals()
     peers = Peers(config, changes.wake)
     reporter = Reporter(config, peers)

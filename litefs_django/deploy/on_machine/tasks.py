@@ -93,7 +93,7 @@ def database_files() -> list[str]:
 
 def check_alerts() -> list[str]:
     """Return the warnings about URLs that Apprise cannot use. The user's computer may lack Apprise."""
-    return check_texts(check_alert_urls(None))
+    return check_texts(check_alert_urls())
 
 
 def databases_with_tables() -> list[str]:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 _TXIDS_PER_HISTORY = 1 << 48  # the backup's TXIDs have the number of the history above LiteFS's own
 _PAUSE = 0.5  # seconds
+_END_OF_SECOND = 0.999  # the backup's times are in milliseconds
 
 
 def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, object]:
@@ -56,7 +57,7 @@ def _plan_restore(name: str, second: int, deadline: float) -> Plan:
     assert url is not None
     while True:
         try:
-            return plan(Catalog(BackupStore(database_url(url, name), mkdir=False)), second + 0.999)
+            return plan(Catalog(BackupStore(database_url(url, name), mkdir=False)), second + _END_OF_SECOND)
         except BackupError:
             if time.monotonic() > deadline:
                 raise

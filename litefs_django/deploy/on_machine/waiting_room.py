@@ -56,22 +56,26 @@ class WaitingRoom:
     """Takes connections from `listener`, and later passes them to the socket `server`.
 
     The room has its own thread with an event loop. Another thread calls the public methods, which wait for that loop.
+    So only the loop's thread writes the fields, except `reader`.
+
+    Each period from `open` to `release` has a future, whose result is True if a server has come. A request keeps the
+    future of the period in which it has arrived, so the next hold cannot make it wait again.
     """
 
     def __init__(self, listener: socket.socket, server: Path) -> None:
-        self.reader: Path | None = None  # the reader's socket, which server.py sets
+        self.reader: Path | None = None  # the reader's socket; server.py replaces it at any time
         self._listener = listener
         self._server = server
         self._loop = asyncio.new_event_loop()
-        self._has_server: asyncio.Future[bool] | None = None  # gets its result in `release`
-        self._visits: set[asyncio.Task[None]] = set()
-        self.waiting = 0  # requests
+        self._has_server: asyncio.Future[bool] | None = None  # None while the room is not open
+        self._visits: set[asyncio.Task[None]] = set()  # one for each accepted connection
+        self.waiting = 0  # the number of requests in `_wait`
         listener.setblocking(False)
         self._thread = threading.Thread(target=self._loop.run_forever, name="waiting-room", daemon=True)
         self._thread.start()
 
     def open(self) -> None:
-        """Begin to accept connections."""
+        """Begin to accept connections. If the room is open already, its requests keep waiting."""
         self._run(self._open())
 
     def release(self, *, has_server: bool) -> None:

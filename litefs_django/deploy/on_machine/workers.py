@@ -10,7 +10,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -75,29 +75,44 @@ def served_release() -> Path | None:
     return layout.CURRENT.with_name("releases") / release
 
 
+class _Worker:
+    """One of the release's WORKERS. It either has a process, or waits for `next_start`."""
+
+    def __init__(self, release: Path, command: list[str], environment: Mapping[str, str]) -> None:
+        self.process: subprocess.Popen[bytes] | None = None
+        self.next_start = 0.0  # by the monotonic clock
+        self._release = release
+        self._command = command
+        self._environment = environment
+
+    def keep_running(self, exits: Exits) -> None:
+        """Record an exit of the process, and start a new one when that is due."""
+        code = self.process.poll() if self.process else None
+        if code is not None:
+            exits.record(" ".join(self._command), code)
+            self.process = None
+            self.next_start = time.monotonic() + _RESTART_DELAY
+        if self.process is None and time.monotonic() >= self.next_start:
+            # It inherits the lock with which litefs_run keeps it from running on two nodes.
+            arguments = [str(self._release / "run"), *self._command]
+            self.process = subprocess.Popen(arguments, close_fds=False, env=self._environment)
+
+
 def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
     """Keep the workers running until `stop` is set or the release changes. Return when they have ended."""
     commands = read_manifest(release)["workers"]
-    processes: dict[int, subprocess.Popen[bytes]] = {}  # by the number of their command
-    next_start = dict.fromkeys(range(len(commands)), 0.0)
     exits = Exits(release)
     # Tasks that the last stop has interrupted must not count as crashes.
     environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
+    workers = [_Worker(release, command, environment) for command in commands]
     while not stop.is_set() and served_release() == release:
-        for number, command in enumerate(commands):
-            code = processes[number].poll() if number in processes else None
-            if code is not None:
-                exits.record(" ".join(command), code)
-                del processes[number]
-                next_start[number] = time.monotonic() + _RESTART_DELAY
-            if number not in processes and time.monotonic() >= next_start[number]:
-                # They inherit the lock with which litefs_run keeps them from running on two nodes.
-                processes[number] = subprocess.Popen([release / "run", *command], close_fds=False, env=environment)
+        for worker in workers:
+            worker.keep_running(exits)
+        starts = [worker.next_start for worker in workers if worker.process is None]
         # An exit or a signal ends this wait, too.
-        starts = [start for number, start in next_start.items() if number not in processes]
         changes.wait(min(starts, default=math.inf) - time.monotonic())
     layout.EXITING_WORKERS.unlink(missing_ok=True)
-    _stop_all(processes.values())
+    _stop_all([worker.process for worker in workers if worker.process])
 
 
 def _stop_all(processes: Collection[subprocess.Popen[bytes]]) -> None:

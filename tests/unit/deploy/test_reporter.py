@@ -12,6 +12,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from typing import cast
 from unittest.mock import Mock
 
 import pytest
@@ -24,6 +25,7 @@ from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.on_machine import scheduled, server, workers
+from litefs_django.deploy.on_machine.orders import ServerState
 from litefs_django.deploy.on_machine.reporter import Reporter
 from tests.support.local_server import LocalServer
 from tests.support.requirements import require_program
@@ -214,7 +216,7 @@ def test_balancers_keep_a_machine_whose_requests_wait(
     clock = Mock(return_value=1)
     monkeypatch.setattr("litefs_django.deploy.on_machine.reporter.time", Mock(monotonic=clock))
     for state in states.split():
-        reporter.set_server(state, layout.CURRENT, is_held=True)
+        reporter.set_server(cast(ServerState, state), layout.CURRENT, is_held=True)
         reporter.report_server()
     clock.return_value += seconds
     reporter.report_server()
