@@ -91,7 +91,7 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploa
     }
     shares_media = uploads == "directory" and bool(settings.get("MEDIA_ROOT"))
     share_directories(settings, media_root=shares_media)
-    if not shares_media:
+    if not shares_media:  # otherwise, `share_directories` has done this
         _store_uploads(settings, shares_media=False)
 
 
@@ -164,19 +164,28 @@ def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
     storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
     settings["STORAGES"] = storages
     if storages["default"]["BACKEND"] == global_settings.STORAGES["default"]["BACKEND"]:
-        backend = SHARED_STORAGE if shares_media else STORAGE
-        storages["default"] = {**storages["default"], "BACKEND": backend} if shares_media else {"BACKEND": backend}
-        if _is_installed(settings, "wagtail.documents"):
-            settings["WAGTAILDOCS_SERVE_METHOD"] = "serve_view"  # checks each visitor's permission
-        has_own_place = shares_media and settings.get("THUMBNAIL_MEDIA_ROOT")
-        if _is_installed(settings, "easy_thumbnails") and not has_own_place:  # it does not use the default storage
-            storages.setdefault("easy_thumbnails", {"BACKEND": backend})
+        _replace_storage(settings, shares_media=shares_media)
     elif not shares_media:
         # The site has its own storage, and no MEDIA_ROOT that our views would serve.
         return
     _install(settings, "litefs_django.files")
     if settings["ROOT_URLCONF"] != _URLCONF:
         settings |= {"SITE_URLCONF": settings["ROOT_URLCONF"], "ROOT_URLCONF": _URLCONF}
+
+
+def _replace_storage(settings: dict[str, Any], *, shares_media: bool) -> None:
+    """Replace the default storage by one of this app, also for the packages that would bypass it."""
+    storages = settings["STORAGES"]
+    backend = SHARED_STORAGE if shares_media else STORAGE
+    if shares_media:
+        storages["default"] = {**storages["default"], "BACKEND": backend}
+    else:
+        storages["default"] = {"BACKEND": backend}  # without the OPTIONS, which are for a directory
+    if _is_installed(settings, "wagtail.documents"):
+        settings["WAGTAILDOCS_SERVE_METHOD"] = "serve_view"  # checks each visitor's permission
+    has_own_place = shares_media and settings.get("THUMBNAIL_MEDIA_ROOT")
+    if _is_installed(settings, "easy_thumbnails") and not has_own_place:  # it does not use the default storage
+        storages.setdefault("easy_thumbnails", {"BACKEND": backend})
 
 
 def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 
+# A line with the file and the line number, and the more indented lines of source below it.
 _FRAME = r'(?P<indent>[ \t]*)  File "[^\n]*", line \d+[^\n]*\n(?:(?P=indent)  [^\n]*\n)*'
+# The frames of one exception, and its message. A SyntaxError may lack the heading.
 _TRACEBACK = re.compile(rf"^(?:[^\n]*Traceback \(most recent call last\):\n)?{_FRAME}(?P<error>[^\n]*)", re.MULTILINE)
 _PLACE_AND_SOURCE = re.compile(r'(File "[^\n]*", line \d+[^\n]*)(?:\n[ \t]+(?!File ")(\S[^\n]*))?')
+# The sentence that Python prints between two chained exceptions.
 _CHAIN = re.compile(
     r"\n\s*(?:The above exception was the direct cause|During handling of the above exception).*:\n\s*\n"
 )
+# A frame in Django, gunicorn, the standard library, this app, "<string>" or manage.py.
 _OF_FRAMEWORK = re.compile(
     r"-packages/(django|gunicorn)/|/lib/python3[.\d]*/(?!\w+-packages/)|/litefs_django/|\"<|manage\.py"
 )
@@ -24,6 +28,7 @@ def shorten(text: str) -> str:
         frames = _PLACE_AND_SOURCE.findall(traceback[0])
         of_apps = [(place, source) for place, source in frames if not _OF_FRAMEWORK.search(place)]
         of_site = [(place, source) for place, source in of_apps if "-packages/" not in place]
+        # Prefer the innermost frame that the user can change.
         preferred = of_site or of_apps or frames
         place, source = preferred[-1]
         key = f"{place} {error}"

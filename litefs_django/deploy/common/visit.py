@@ -189,7 +189,11 @@ def _has_path(path: str) -> bool:
 
 
 class Visit:
-    """One visitor, with cookies. It requests only the assets whose path passes `checks_asset`."""
+    """One visitor, with cookies. It requests only the assets whose path passes `checks_asset`.
+
+    Call `check` only once, because its findings stay in the object. It calls `get` for the assets from several
+    threads. These share only the cookies, and the calling thread records all findings.
+    """
 
     def __init__(self, get: Get, domains: Sequence[str], checks_asset: Callable[[str], bool] = _has_path) -> None:
         self._get = get
@@ -252,17 +256,25 @@ class Visit:
         for _ in range(_MAX_REDIRECTS):
             if not self._is_own(url):
                 return url, None
-            url = last = urlsplit(url)._replace(scheme="https").geturl()  # as Caddy does on port 80
-            headers = {"Accept": accept, "User-Agent": "litefs_deploy"}
-            if self._cookies:
-                headers["Cookie"] = "; ".join(self._cookies.copy().values())  # other threads add cookies
-            response = self._get(url, headers)
-            self._cookies |= {cookie.partition("=")[0]: cookie.partition(";")[0] for cookie in response.cookies}
+            requested = urlsplit(url)._replace(scheme="https").geturl()  # as Caddy does on port 80
+            response = self._get_with_cookies(requested, accept)
             if not response.location:
-                return last, response
-            url = _join(url, response.location)
-        without_query, _, _ = last.partition("?")
+                return requested, response
+            url = _join(requested, response.location)
+        # This is a loop. Its query may grow with each redirect, as in "?next=".
+        without_query, _, _ = requested.partition("?")
         return without_query, response
+
+    def _get_with_cookies(self, url: str, accept: str) -> Response:
+        headers = {"Accept": accept, "User-Agent": "litefs_deploy"}
+        if self._cookies:
+            headers["Cookie"] = "; ".join(self._cookies.copy().values())  # other threads add cookies
+        response = self._get(url, headers)
+        for cookie in response.cookies:
+            name, _, _ = cookie.partition("=")
+            name_and_value, _, _ = cookie.partition(";")
+            self._cookies[name] = name_and_value
+        return response
 
     def _check_assets(self, url: str, page: Response) -> None:
         """Load the page's assets. A broken stylesheet or script is a flaw, and a broken image only a warning."""
@@ -275,6 +287,7 @@ class Visit:
                 continue
             text = f"The {kind} {asset} {flaw}"
             if kind != "image":
+                # The same file must have the same key in the old release.
                 key = _VERSION.sub("", asset)
                 self._found.flaws[key] = text
                 self.flawed_urls[key] = asset
