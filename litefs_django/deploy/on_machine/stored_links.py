@@ -27,7 +27,8 @@ from django.urls import Resolver404, resolve
 
 from litefs_django.checks.caches_sessions_uploads import is_on_disk, uploads_directory
 
-_ID = "litefs_django.W122"
+_CODE = "W122"
+_ID = f"litefs_django.{_CODE}"
 _TEXT_FIELDS = ("CharField", "JSONField", "TextField")
 _NOT_SHOWN = ("admin", "litefs_files", "sessions")  # the labels of apps whose texts no visitor sees
 _MAX_FILES = 10  # for more, the fix names directories
