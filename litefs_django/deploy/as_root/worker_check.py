@@ -18,6 +18,7 @@ FIX = 'Read `litefs_deploy logs`. Check LITEFS_DEPLOY["WORKERS"], and that the r
 
 _RUNNER = b"-P\0-m\0litefs_django.deploy.on_machine.workers\0"  # the arguments of the workers' parent
 _EXITING_WORKERS = Path("/run/litefs-site/exiting_workers")  # as in layout.py
+_MAX_SIZE = 1 << 20  # bytes of that file
 _STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's pid (proc(5))
 
 # Seconds.
@@ -46,12 +47,13 @@ def read_exiting_workers(path: Path, release: Path) -> list[str]:
     """Return a message for each worker of the release that keeps exiting. on_machine/workers.py writes the file."""
     try:
         # The site's user owns the file. Root must neither follow a link, nor wait for a pipe.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            faults = json.loads(file.read(_MAX_SIZE)).get(release.name, ())
+        return [message for message, expires in faults if time.monotonic() < expires]
     except FileNotFoundError:
         return []
-    with open(descriptor, "rb") as file:
-        faults = json.load(file).get(release.name, ())
-    return [message for message, expires in faults if time.monotonic() < expires]
+    except (OSError, ValueError, TypeError, AttributeError):
+        return [f"The record of the workers' exits is unreadable: {path}"]
 
 
 def _is_started_worker(directory: Path, release: Path) -> bool:

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler
@@ -154,6 +154,13 @@ def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytes
         reporter.report_jobs()
         assert ids(reports) == (["worker-exits"] if fails else [])
         assert not worker_check.read_exiting_workers(layout.EXITING_WORKERS, Path("next"))
+
+
+@pytest.mark.parametrize("damage", [os.mkfifo, lambda path: path.symlink_to(path), lambda path: path.write_text("[]")])
+def test_an_unreadable_record_of_exits_is_a_fault(tmp_path: Path, damage: Callable[[Path], object]) -> None:
+    damage(tmp_path / "record")
+    (fault,) = worker_check.read_exiting_workers(tmp_path / "record", Path("release"))
+    assert "is unreadable" in fault
 
 
 def serve_tls(context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch) -> LocalServer:
