@@ -25,6 +25,7 @@ from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.machines.facts import Retired
 from litefs_django.deploy.machines.machine import Machine
 
 T = TypeVar("T")
@@ -36,7 +37,8 @@ class Cluster:
     """The machines of one deployment. The properties use the last facts and status, and ask no machine.
 
     `connect` reads the facts, and `read_status` the status. A machine that stops answering moves from `machines` to
-    `absent`.
+    `absent`. The functions that `each` runs in threads must not add or remove machines: `each` does that after all of
+    them have ended.
     """
 
     def __init__(self, deploy: DeploySettings, console: Console) -> None:
@@ -46,36 +48,41 @@ class Cluster:
         self.status: Mapping[str, Any] = {}  # the last JSON of litefs_status
         self.is_abandoning = False  # True once the owner has given up the data that only lost machines have
         self._console = console
-        self.lock: Callable[[Machine], None] = lambda machine: None  # takes a lock again, after a reboot
+        self._take_lock: Callable[[Machine], None] | None = None  # None unless `connect` has got a stack
 
     def connect(self, stack: ExitStack | None = None) -> None:
         """Read the facts of the machines. With a `stack`, lock them until it closes."""
-        if stack is not None:
-            self.lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
-
-        def reach(machine: Machine) -> None:
-            # This resolves the host name, and raises Unreachable if that fails.
-            machine.address  # noqa: B018
-            if stack is not None:
-                self.lock(machine)
-
-        # One machine decides between two deploys that begin together. The other one stops there.
         first = None
         if stack is not None:
-            for machine in sorted(self.machines, key=lambda machine: machine.name):
-                with self._noting_absence(machine):
-                    reach(machine)
-                    first = machine
-                    break
+            self._take_lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
+            first = self._lock_first()
 
         def connect(machine: Machine) -> None:
             with self._noting_absence(machine):
-                if machine is not first:
-                    reach(machine)
+                machine.resolve()
+                if stack is not None and machine is not first:
+                    self.lock(machine)
                 machine.read_facts()
 
         self.each(connect)
         self.machines = [machine for machine in self.machines if machine not in self.absent]
+
+    def _lock_first(self) -> Machine | None:
+        """Lock and return the first machine by name that answers.
+
+        Two deploys that begin together both ask this machine first, so one of them stops before it has any lock.
+        """
+        for machine in sorted(self.machines, key=lambda machine: machine.name):
+            with self._noting_absence(machine):
+                machine.resolve()
+                self.lock(machine)
+                return machine
+        return None
+
+    def lock(self, machine: Machine) -> None:
+        """Lock a machine with this command's token, also again after a reboot. `connect` must have got a stack."""
+        assert self._take_lock is not None
+        self._take_lock(machine)
 
     @contextmanager
     def _noting_absence(self, machine: Machine) -> Iterator[None]:
@@ -174,8 +181,8 @@ class Cluster:
         return max(switched, key=lambda machine: machine.facts.generation, default=None)
 
     @property
-    def retired(self) -> set[str]:
-        """The machines that were removed or replaced, as in `Facts.retired`."""
+    def retired(self) -> set[Retired]:
+        """The machines that were removed or replaced, according to any machine."""
         return {entry for machine in self.machines for entry in machine.facts.retired}
 
     @property
@@ -203,7 +210,7 @@ class Cluster:
         return max(self.generation + 1, int(time.time()))
 
     def store_intent(self, intent: Intent) -> None:
-        """Store the intent on all machines."""
+        """Store the intent on all machines. From now on, it also decides the advice after Ctrl-C."""
 
         def store(machine: Machine) -> None:
             machine.change("store_intent", intent.as_json())
@@ -255,7 +262,7 @@ class Cluster:
 
     def read_status(self) -> None:
         """Ask the machines in turn, until one has a running node. Those with the newest settings come first."""
-        primary = self.primary
+        primary = self.primary  # by the last status
         self.status = {}
         for machine in sorted(self.machines, key=lambda node: (-node.facts.generation, node is not primary)):
             try:

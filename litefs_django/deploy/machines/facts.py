@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 
 
-def _parse_formats(text: str) -> dict[str, int]:
-    """Parse words like ID:FORMAT."""
-    pairs = (word.partition(":") for word in text.split())
-    return {id: int(number or 0) for id, _, number in pairs}
+class Listener(NamedTuple):
+    port: int
+    program: str  # "" if it is unknown
 
 
-# The parser of a fact, by the text of its annotation in `Facts`. The script prints nothing for False.
-_PARSERS: dict[str, Callable[[str], object]] = {
-    "str": str,
-    "int": lambda text: int(text or 0),
-    "bool": bool,
-    "Sequence[str]": str.split,
-    "Mapping[str, int]": _parse_formats,
-    "Intent | None": Intent.parse,
-}
+class Retired(NamedTuple):
+    """A machine that was removed or replaced (DESIGN.md, "Removed machines")."""
+
+    name: str
+    address: str
+    generation: int  # of the site at that time
+
+    @classmethod
+    def parse(cls, word: str) -> Retired:
+        name, address, generation = word.split(",")
+        return cls(name, address, int(generation))
+
+    def as_word(self) -> str:
+        return f"{self.name},{self.address},{self.generation}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +45,7 @@ class Facts:
     python: str = ""
     boot: str = ""  # changes with each reboot
     addresses: Sequence[str] = ()
-    listeners: Sequence[str] = ()  # PORT:PROGRAM
+    listeners: Sequence[Listener] = ()
     has_systemd: bool = False
     has_fuse: bool = False
 
@@ -47,8 +54,8 @@ class Facts:
     litefs_secret: str = field(default="", repr=False)
     next_secret: str = field(default="", repr=False)
     domains: Sequence[str] = ()
-    hosts: Sequence[str] = ()  # the words of its lines in /etc/hosts
-    retired: Sequence[str] = ()  # NAME,ADDRESS,GENERATION of each machine that was removed or replaced
+    hosts: Mapping[str, str] = field(default_factory=dict)  # the address of each node in its /etc/hosts, by name
+    retired: Sequence[Retired] = ()
     has_data: bool = False
     has_dns: bool = False
     has_certificates: bool = False  # for the connections between the machines
@@ -69,19 +76,57 @@ class Facts:
     started: str = ""  # the release of litefs_run, also after its end
     fingerprint: str = ""  # of the release of litefs_run
     has_other_lease: bool = False  # True if litefs_run has another LEASE_TTL than the current release
-    server: Sequence[str] = ()  # its state, release and generation
+    server_state: str = ""  # such as "serving" (DESIGN.md, "The server"); "" while the node is stopped
+    server_release: str = ""
 
     @classmethod
     def parse(cls, text: str) -> Facts:
-        """Parse lines like NAME=VALUE. The names are those of the fields, without "has_"."""
-        lines = (line.partition("=") for line in text.split("\n"))  # the site can write "\r"
-        found = {name.lower(): value.strip() for name, _, value in lines}
-        values = {}
-        for fact in fields(cls):
-            parse = _PARSERS[str(fact.type)]
-            printed_name = fact.name.removeprefix("has_")
-            values[fact.name] = parse(found.get(printed_name, ""))
-        return cls(**values)  # type: ignore[arg-type]
+        """Parse lines like NAME=VALUE. The script prints nothing for a fact that is false or unknown."""
+        found = defaultdict(str)
+        for line in text.split("\n"):  # not splitlines(): the site can write "\r"
+            name, _, value = line.partition("=")
+            found[name.lower()] = value.strip()
+        server_state, server_release = _parse_server(found["server"])
+        return cls(
+            os=found["os"],
+            os_family=found["os_family"].split(),
+            architecture=found["architecture"],
+            cores=int(found["cores"] or 0),
+            memory=int(found["memory"] or 0),
+            python=found["python"],
+            boot=found["boot"],
+            addresses=found["addresses"].split(),
+            listeners=_parse_listeners(found["listeners"]),
+            has_systemd=bool(found["systemd"]),
+            has_fuse=bool(found["fuse"]),
+            node=found["node"],
+            secret_key=found["secret_key"],
+            litefs_secret=found["litefs_secret"],
+            next_secret=found["next_secret"],
+            domains=found["domains"].split(),
+            hosts=_parse_hosts(found["hosts"]),
+            retired=[Retired.parse(word) for word in found["retired"].split()],
+            has_data=bool(found["data"]),
+            has_dns=bool(found["dns"]),
+            has_certificates=bool(found["certificates"]),
+            is_locked=bool(found["is_locked"]),
+            litefs=found["litefs"],
+            stored=found["stored"].split(),
+            releases=found["releases"].split(),
+            formats=_parse_formats(found["formats"]),
+            current=found["current"],
+            previous=found["previous"],
+            last_served=found["last_served"],
+            generation=int(found["generation"] or 0),
+            intent=Intent.parse(found["intent"]),
+            keeps_files=bool(found["keeps_files"]),
+            service=found["service"],
+            started=found["started"],
+            fingerprint=found["fingerprint"],
+            has_other_lease=bool(found["other_lease"]),
+            server_state=server_state,
+            server_release=server_release,
+        )
 
     def is_older(self, release: str, machine_format: int) -> bool:
         """Return True if the machine has this release, and its machine format is lower than this one."""
@@ -96,17 +141,34 @@ class Facts:
         return any(self.is_older(release, layout.OLDEST_MACHINE_FORMAT) for release in releases)
 
     @property
-    def server_state(self) -> str:
-        return self.server[0] if self.server else ""
-
-    @property
     def serving(self) -> str:
         """The release that serves visitors."""
-        if self.server_state != "serving" or len(self.server) < 2:
-            return ""
-        return self.server[1]
+        return self.server_release if self.server_state == "serving" else ""
 
     @property
     def is_pinned(self) -> bool:
         """True if no server starts before the next switch, not even after a reboot."""
         return bool(self.last_served)
+
+
+def _parse_listeners(text: str) -> list[Listener]:
+    """Parse words like PORT:PROGRAM. A program chooses its own name, so ignore other words."""
+    matches = (re.fullmatch("([0-9]+):(.*)", word) for word in text.split())
+    return [Listener(int(match[1]), match[2]) for match in matches if match]
+
+
+def _parse_hosts(text: str) -> dict[str, str]:
+    """Parse the lines ADDRESS HOST of /etc/hosts, which the script has joined with spaces."""
+    return {host.removesuffix(layout.HOST_SUFFIX): address for address, host in re.findall(r"(\S+)\s+(\S+)", text)}
+
+
+def _parse_formats(text: str) -> dict[str, int]:
+    """Parse words like ID:FORMAT."""
+    pairs = (word.partition(":") for word in text.split())
+    return {id: int(number or 0) for id, _, number in pairs}
+
+
+def _parse_server(text: str) -> tuple[str, str]:
+    """Return the first two words of STATE RELEASE GENERATION. The site's user writes them, so any may be missing."""
+    state, release, *_ = [*text.split(), "", ""]
+    return state, release

@@ -117,8 +117,7 @@ def find_dropping(cluster: Cluster) -> list[Machine]:
 
 
 def _ssh_ports(machine: Machine) -> set[int]:
-    listeners = (listener.partition(":") for listener in machine.facts.listeners)
-    return {int(port) for port, _, program in listeners if program == "sshd"} or {_SSH_PORT}
+    return {listener.port for listener in machine.facts.listeners if listener.program == "sshd"} or {_SSH_PORT}
 
 
 def describe_drop(machine: Machine, caddyfile: str) -> str:

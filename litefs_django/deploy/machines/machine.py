@@ -11,7 +11,6 @@ import subprocess
 import tempfile
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
-from functools import cached_property
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -86,16 +85,23 @@ class Machine:
         self.destination = destination
         self.is_witness = is_witness
         self.facts = Facts()
+        self.resolved_address: str | None = None  # None until `resolve` has succeeded
         self._token = ""  # of the lock, once this command has it
-        self._control_path = "none"
-        self._has_site_files = False
+        self._control_path = "none"  # ssh's ControlPath: with the lock, the socket of its connection
+        self._has_site_files = False  # True once `install_site_files` has run under this lock
 
     def __str__(self) -> str:
         return f"{self.name} ({self.destination})"
 
-    @cached_property
+    def resolve(self) -> str:
+        """Return the IP address. Only the first successful call looks it up."""
+        if self.resolved_address is None:
+            self.resolved_address = resolve_destination(self.destination)
+        return self.resolved_address
+
+    @property
     def address(self) -> str:
-        return resolve_destination(self.destination)
+        return self.resolve()
 
     @property
     def is_locked_by_other(self) -> bool:

@@ -16,7 +16,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import addresses_of_machines
-from litefs_django.deploy.packing.requirements import Requirements
+from litefs_django.deploy.packing.requirements import PythonOrigin, Requirements
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
@@ -33,7 +33,7 @@ def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callabl
         checks.append(partial(_check_python, cluster, requirements))
     if cluster.newest is not None or not cluster.absent:
         checks.append(partial(_check_domains, cluster, warn))
-    # A site that runs on such a machine must be able to ship a fix.
+    # `_check_system` refuses a new machine with too little memory. A site that runs on one must be able to ship a fix.
     for machine in cluster.machines:
         if machine.facts.node and (problem := _describe_small_memory(machine)):
             warn(problem)
@@ -56,8 +56,8 @@ def has_domain(cluster: Cluster, machine: Machine) -> bool:
 def connect_to_deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
     """Connect, and return the machines that have a release, those of the last deploy first. `stack` locks them."""
     cluster.connect(stack)
-    found = [machine for machine in cluster.machines if machine.facts.current and machine.facts.node == machine.name]
-    found = [machine for machine in found if has_domain(cluster, machine)]
+    nodes = [machine for machine in cluster.machines if machine.facts.current and machine.facts.node == machine.name]
+    found = [machine for machine in nodes if has_domain(cluster, machine)]
     if not found:
         lines = [*map(str, cluster.absent.values()), "No machine that answers runs this site."]
         if not cluster.machines:
@@ -96,7 +96,8 @@ def check_machines(cluster: Cluster) -> None:
 
 def _check_enough_answer(cluster: Cluster) -> None:
     if cluster.absent and (cluster.newest is None or not cluster.has_majority(cluster.machines)):
-        is_first = cluster.machines and not cluster.newest
+        # If no machine answers, the site may well be deployed.
+        is_first = bool(cluster.machines) and cluster.newest is None
         needed = "The first deploy needs all machines" if is_first else "A deploy needs a majority of the machines"
         reasons = "\n".join(map(str, cluster.absent.values()))
         way_on = ""
@@ -152,7 +153,7 @@ def _check_not_retired(cluster: Cluster, machine: Machine) -> None:
     Such a machine lacks the entry about itself. After a reinstallation, it gets all entries.
     """
     unknown = cluster.retired.difference(machine.facts.retired)
-    if machine.facts.node and any(entry.startswith(f"{machine.name},{machine.address},") for entry in unknown):
+    if machine.facts.node and any(entry.name == machine.name and entry.address == machine.address for entry in unknown):
         raise DeployError(
             f'{machine} was removed from the site or replaced, but LITEFS_DEPLOY["MACHINES"] still has it. Update this '
             "checkout, and keep that machine off. To use it again, reinstall it first."
@@ -218,30 +219,27 @@ def _find_reference(cluster: Cluster) -> Machine | None:
 
 
 def _check_ports(machine: Machine) -> None:
-    for port, own in ports_of(machine).items():
+    for port, own_program in ports_of(machine).items():
         for listener in machine.facts.listeners:
-            found, _, program = listener.partition(":")
-            if found == str(port) and not (machine.facts.node and program.startswith(own)):
+            is_own = bool(machine.facts.node) and listener.program.startswith(own_program)
+            if listener.port == port and not is_own:
                 raise DeployError(
-                    f"On {machine}, {program or 'another program'} listens on port {port}, which the site needs. "
-                    "Stop and disable that program, or use another machine."
+                    f"On {machine}, {listener.program or 'another program'} listens on port {port}, which the site "
+                    "needs. Stop and disable that program, or use another machine."
                 )
 
 
 def known_addresses(cluster: Cluster) -> dict[str, str]:
     """Return the addresses of the last deploy, by name."""
-    words = cluster.newest.facts.hosts if cluster.newest else []
-    lines = zip(words[::2], words[1::2], strict=True)
-    return {host.removesuffix(layout.HOST_SUFFIX): address for address, host in lines}
+    return dict(cluster.newest.facts.hosts) if cluster.newest else {}
 
 
 def _check_absent(cluster: Cluster) -> None:
     """Refuse to go on without a machine that is new, or whose node still runs."""
     known = known_addresses(cluster)
     for machine, error in cluster.absent.items():
-        # The cached property has no value if the host name has not resolved, and would raise an error again.
-        address = vars(machine).get("address")
-        if machine.name not in known or address not in (None, known[machine.name]):
+        # A host name that no longer resolves is no sign of a new machine.
+        if machine.name not in known or machine.resolved_address not in (None, known[machine.name]):
             message = f"{error}\nStart this new machine, or correct its address in MACHINES."
             if cluster.retired:
                 message += " If it was removed from the site, update this checkout."
@@ -259,12 +257,13 @@ def _check_python(cluster: Cluster, requirements: Requirements) -> None:
         if tuple(map(int, major_and_minor)) >= requirements.python:
             continue
         fix = "Use a newer version of Debian or Ubuntu on it"
-        if "pyproject.toml" in requirements.python_reason:
+        reason = requirements.python_reason
+        if reason.origin is PythonOrigin.PYPROJECT:
             fix += f', or write ">={".".join(major_and_minor)}" there and update the lock file'
-        elif requirements.python_reason != "litefs_django":
+        elif reason.origin is PythonOrigin.DEPENDENCY:
             fix += ", or require an older version"
         needed = ".".join(map(str, requirements.python))
-        raise DeployError(f"{machine} has Python {version}, but {requirements.python_reason} needs {needed}. {fix}.")
+        raise DeployError(f"{machine} has Python {version}, but {reason.name} needs {needed}. {fix}.")
 
 
 def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:

@@ -6,8 +6,10 @@ import os
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 import django
 from packaging.requirements import Requirement
@@ -49,6 +51,19 @@ _BRINGS = {"psycopg[c]": "psycopg-c", "django-auth-ldap": "python-ldap", "django
 _ADD_COMMANDS = {"uv.lock": "uv add", "poetry.lock": "poetry add", "Pipfile.lock": "pipenv install"}
 
 
+class PythonOrigin(Enum):
+    OWN_PACKAGE = auto()
+    PYPROJECT = auto()
+    DEPENDENCY = auto()
+
+
+class PythonReason(NamedTuple):
+    """The part of a site that needs a certain version of Python."""
+
+    origin: PythonOrigin
+    name: str  # for messages
+
+
 @dataclass(frozen=True)
 class Requirements:
     """The packages that the machines install for the site."""
@@ -57,7 +72,7 @@ class Requirements:
     source: str  # the file that names the dependencies, relative to `root`; "" without one
     lines: list[str]  # for pip
     python: tuple[int, ...]  # the oldest version that can run the site
-    python_reason: str  # what needs that version
+    python_reason: PythonReason
     constraints: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -243,14 +258,18 @@ def _overlap(first: Requirement, second: Requirement) -> bool:
     for bound in bounds:
         if numbers := re.search(r"\d+(\.\d+)*", bound):
             above.append(f"{numbers[0]}.0.0.1")
+    # "0" and "9999" cover a range without a lower or an upper bound.
     return any(both.contains(version, prereleases=True) for version in ("0", "9999", *bounds, *above))
 
 
-def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[tuple[int, ...], str]:
-    """Return the oldest Python for the site, and the name of what needs it, as far as this computer knows."""
-    specifiers = {"requires-python in pyproject.toml": str(project.get("project.requires-python"))}
+def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[tuple[int, ...], PythonReason]:
+    """Return the oldest Python for the site, and its reason, as far as this computer knows."""
+    declared = {"requires-python": project.get("project.requires-python")}
     if source == "poetry.lock":
-        specifiers["python in pyproject.toml"] = str(project.get("tool.poetry.dependencies.python"))
+        declared["python"] = project.get("tool.poetry.dependencies.python")
+    specifiers = {
+        PythonReason(PythonOrigin.PYPROJECT, f"{key} in pyproject.toml"): str(value) for key, value in declared.items()
+    }
     for wanted in filter(None, map(parse, lines)):
         version = re.search(r"(?:==|~=|>=)(\d+\.\d+)", str(wanted.specifier))
         if not version or wanted.marker:
@@ -258,9 +277,10 @@ def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[t
         installed = find_metadata(wanted.name)
         # The installed metadata apply only to the same minor version.
         if installed is not None and f"{installed['Version']}.".startswith(f"{version[1]}."):
-            specifiers[f"{wanted.name} {version[1]}"] = str(installed.json.get("requires_python"))
-    oldest = [(_OLDEST_PYTHON, "litefs_django")]
-    for name, specifier in specifiers.items():
+            reason = PythonReason(PythonOrigin.DEPENDENCY, f"{wanted.name} {version[1]}")
+            specifiers[reason] = str(installed.json.get("requires_python"))
+    oldest = [(_OLDEST_PYTHON, PythonReason(PythonOrigin.OWN_PACKAGE, "litefs_django"))]
+    for reason, specifier in specifiers.items():
         if found := re.search(r"(?:>=|~=?|==|\^)\s*(\d+)\.(\d+)", specifier):
-            oldest.append(((int(found[1]), int(found[2])), name))
+            oldest.append(((int(found[1]), int(found[2])), reason))
     return max(oldest, key=lambda pair: pair[0])

@@ -12,7 +12,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.facts import Facts
+from litefs_django.deploy.machines.facts import Facts, Retired
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.machines.preflight import known_addresses
 from litefs_django.deploy.packing import own_package
@@ -40,8 +40,9 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
     addresses = known | {machine.name: machine.address for machine in cluster.machines}
     unclaimed = [machine for machine in cluster.machines if not machine.facts.node]
     replaced = [machine.name for machine in unclaimed if known.get(machine.name) != machine.address]
-    leaving = {f"{name},{known[name]},{generation}" for name in (*removed, *replaced) if name in known}
-    retired = sorted(cluster.retired | leaving)
+    leaving = {Retired(name, known[name], generation) for name in (*removed, *replaced) if name in known}
+    retired = sorted(cluster.retired | leaving, key=Retired.as_word)
+    retired_words = " ".join(entry.as_word() for entry in retired)
 
     def claim(machine: Machine) -> None:
         own = addresses | {machine.name: "127.0.0.1"}
@@ -49,7 +50,7 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
         nodes = own if cluster.is_abandoning else cluster.deploy.machines
         hosts = "\n".join(f"{own[name]} {name}{layout.HOST_SUFFIX}" for name in nodes)
         data = as_shell({"NODE": machine.name, **variables}).encode()
-        machine.change("claim", " ".join(cluster.deploy.domains), hosts, " ".join(retired), data=data)
+        machine.change("claim", " ".join(cluster.deploy.domains), hosts, retired_words, data=data)
         machine.facts = replace(machine.facts, retired=retired)
 
     cluster.each(claim)
@@ -58,7 +59,7 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
 def can_run(cluster: Cluster, id: str, nodes: Collection[str]) -> bool:
     """Return True if a stored release has these nodes, and besides them only retired ones."""
     own = set(read_stored(cluster, id).nodes)
-    retired = {entry.partition(",")[0] for entry in cluster.retired}
+    retired = {entry.name for entry in cluster.retired}
     return own.issuperset(nodes) and own.difference(nodes) <= retired
 
 

@@ -11,7 +11,7 @@ import pytest
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.machines import firewalls
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.facts import Facts
+from litefs_django.deploy.machines.facts import Facts, Listener
 from litefs_django.deploy.rollout.prechecks import Clearance
 from tests.unit.deploy.disk import write
 
@@ -20,7 +20,7 @@ from tests.unit.deploy.disk import write
     ("case", "result"),
     [
         ({}, "refusal"),
-        ({"silent": [80, 22], "listeners": ["2222:sshd"]}, "refusal"),
+        ({"silent": [80, 22], "listeners": [Listener(2222, "sshd")]}, "refusal"),
         ({"generation": 1}, "warning"),
         ({"silent": []}, ""),
         ({"silent": [80, 22]}, ""),  # behind a jump host

@@ -15,7 +15,7 @@ import pytest
 from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import machine as module
-from litefs_django.deploy.machines.facts import Facts
+from litefs_django.deploy.machines.facts import Facts, Listener, Retired
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing import own_package
 from tests.support.machine import wait_until
@@ -92,6 +92,15 @@ def test_a_login_script_that_runs_no_command(site: Path) -> None:
 
 def test_text_of_the_site_changes_no_other_fact() -> None:
     assert Facts.parse("current=a\nlisteners=80:x\rcurrent=a/site\n").current == "a"
+
+
+def test_the_facts_are_decoded() -> None:
+    facts = Facts.parse("listeners=80:nginx 53: x\nhosts=::1 a.litefs.internal\nretired=b,::2,7\nserver=held")
+    assert facts.listeners == [Listener(80, "nginx"), Listener(53, "")]
+    assert facts.hosts == {"a": "::1"}
+    assert facts.retired == [Retired("b", "::2", 7)]
+    assert facts.retired[0].as_word() == "b,::2,7"
+    assert (facts.server_state, facts.server_release) == ("held", "")
 
 
 def test_error_of_an_ssh_on_the_machine(machine: Machine) -> None:

@@ -27,7 +27,7 @@ def rehearse(
     **found: Any,
 ) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
-    facts = Facts(current="a", server=["serving" if has_reader else "failed", "a", "1"])
+    facts = Facts(current="a", server_state="serving" if has_reader else "failed", server_release="a")
     machine, console = Mock(is_witness=False, facts=facts), Mock()
     machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist

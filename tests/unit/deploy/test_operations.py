@@ -190,7 +190,7 @@ def deployed(monkeypatch: pytest.MonkeyPatch, changes: list[str]) -> MakeCluster
         cluster = Cluster(DeploySettings(domains=["site.test"], machines=addresses, balancer=True), Mock())
         common = Facts(domains=["site.test"], secret_key="k", litefs_secret="s", current="a", generation=1)
         for machine in cluster.machines:
-            machine.address = machine.destination
+            machine.resolved_address = machine.destination
             machine.facts = replace(common, node=machine.name, service="active")
         node = {"answers": True, "candidate": True, "positions": {}}
         cluster.status = {
@@ -239,11 +239,11 @@ def test_a_replaced_machine_returns_only_after_a_reinstallation(
 ) -> None:
     cluster = deployed()
     first, second, _ = cluster.machines
-    first.facts = replace(first.facts, hosts=["10.0.0.2", "web2.litefs.internal"])
+    first.facts = replace(first.facts, hosts={"web2": "10.0.0.2"})
     old = second.facts
-    second.address, second.facts = "10.0.0.9", Facts()
+    second.resolved_address, second.facts = "10.0.0.9", Facts()
     claim_machines(cluster, {})
-    second.address, second.facts = "10.0.0.2", old
+    second.resolved_address, second.facts = "10.0.0.2", old
     assert "web2 (10.0.0.2) was removed from the site or replaced" in check_machines(cluster, monkeypatch)
     second.facts = Facts()
     claim_machines(cluster, {})

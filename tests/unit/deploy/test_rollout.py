@@ -35,7 +35,11 @@ from tests.unit.deploy.checkout import FIRST, Checkout
     ],
 )
 def test_replicas_need_the_primary_for_the_page(server: str, caddy: bytes, status: str, can_forward: bool) -> None:
-    primary = Mock(facts=Facts(server=[server, "a"]), call=Mock(return_value=caddy), ask=Mock(return_value=status))
+    primary = Mock(
+        facts=Facts(server_state=server, server_release="a"),
+        call=Mock(return_value=caddy),
+        ask=Mock(return_value=status),
+    )
     cluster = Mock(primary=primary, data_nodes=[primary, Mock()])
     assert can_forward_page(cluster, Mock(domain="site.test", check_path="/")) == can_forward
 

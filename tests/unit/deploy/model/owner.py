@@ -88,7 +88,7 @@ class Owner:
         monkeypatch.setattr(preflight, "_check_domains", lambda cluster, warn: None)
         monkeypatch.setattr(Console, "step", lambda *arguments: nullcontext())
         monkeypatch.setattr(Console, "note", lambda _, text: self._lines.append(text))
-        monkeypatch.setattr(Machine, "address", property(lambda machine: machine.destination))
+        monkeypatch.setattr(Machine, "resolve", lambda machine: machine.destination)
         monkeypatch.setattr(Machine, "lock", lambda machine, token, **options: self._lock(machine, token))
         monkeypatch.setattr(Machine, "call", lambda *arguments, **options: self._call(*arguments, **options))
 
