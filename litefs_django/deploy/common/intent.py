@@ -14,7 +14,7 @@ from litefs_django.deploy.common.old_flags import DEPLOY, flag_for, word_for
 # Messages call any other operation by its word.
 _NOUNS = {
     "remove": "removal",
-    "abandon-lost": "recovery",
+    "abandon-lost": "run of abandon-lost",
     "change-cluster-secret": "change of the secret",
     "replace": "replacement",
 }
