@@ -17,13 +17,13 @@ class Console:
 
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
-        self.may_repeat = True  # for the advice after Ctrl-C; False once the command's operation is done
+        self.may_repeat = True  # for the advice after Ctrl-C; False once `Cluster` has stored the intent as done
         self.verbosity = verbosity
         self._stdout = stdout
         self._stderr = stderr
         self._is_line_open = False  # True while the line of a step or a question lacks its end
         self._warnings: set[str] = set()
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # for `_stdout` and `_is_line_open`
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
@@ -96,7 +96,8 @@ class Console:
         try:
             return input().strip().lower()
         finally:
-            self._is_line_open = False
+            with self._lock:
+                self._is_line_open = False  # the terminal has shown the user's Enter
 
     def _write(self, text: str, *, is_line_open: bool = False, continues: bool = False) -> None:
         """Print a line. Unless the text `continues` the open line, end that one first."""

@@ -30,11 +30,18 @@ class Deployment:
     """Loads and checks the settings in `file`. For a first deploy, it generates them from the `first` arguments.
 
     `temporary` is a directory that lasts as long as the command. `is_named` is True if the user has chosen the file
-    with --deployment.
+    with --deployment. With `is_dry_run`, it does not ask who may read the uploads.
     """
 
     def __init__(
-        self, file: SettingsFile, first: FirstArguments | None, console: Console, temporary: Path, *, is_named: bool
+        self,
+        file: SettingsFile,
+        first: FirstArguments | None,
+        console: Console,
+        temporary: Path,
+        *,
+        is_named: bool,
+        is_dry_run: bool = False,
     ) -> None:
         self.console = console
         self.temporary = temporary
@@ -46,7 +53,8 @@ class Deployment:
         if first is not None:
             check_destinations(first.as_settings().machines)
             console.announce(first.as_settings().domains[0], file.path.name)
-            file = replace(file, text=file.text or settings_module(file, first, self.checkout, console))
+            if not file.text:
+                file = replace(file, text=settings_module(file, first, self.checkout, console, is_dry_run=is_dry_run))
         elif not file.text:
             raise _as_missing_settings(file)
         self.file = file

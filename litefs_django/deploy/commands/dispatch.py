@@ -55,7 +55,9 @@ def run(console: Console, options: dict[str, Any], project: Path) -> None:
             file = choose_deployment(project, options["deployment"])
             first = _first_arguments(options)
             directory = Path(temporary).resolve()
-            deployment = Deployment(file, first, console, directory, is_named=bool(options["deployment"]))
+            deployment = Deployment(
+                file, first, console, directory, is_named=bool(options["deployment"]), is_dry_run=options["dry_run"]
+            )
             FUNCTIONS[word](deployment, **options)
     except Terminated:
         raise CommandError(describe_interruption(console), returncode=143) from None
@@ -71,7 +73,7 @@ def run(console: Console, options: dict[str, Any], project: Path) -> None:
 def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
     """Return the domain and the machines of a first deploy, or None if the user has named none."""
     values = {field.name: options[field.name] for field in fields(FirstArguments)}
-    if not any(value for name, value in values.items() if name != "dry_run"):
+    if not any(values.values()):
         return None
     if options["subcommand"] != DEPLOY:
         raise CommandError(f"{quoted(options['subcommand'])} takes the machines from litefs_settings.py.")

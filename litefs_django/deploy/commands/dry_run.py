@@ -159,7 +159,8 @@ def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: l
 
 def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up: list[Machine]) -> str:
     running_ttls = {_lease_ttl(machine, machine.facts.started) for machine in changed}
-    if lease_ttl and running_ttls - {"", lease_ttl}:
+    # A release without that file gives "", which proves no change.
+    if lease_ttl and any(ttl and ttl != lease_ttl for ttl in running_ttls):
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
     if all(switching.can_restart(cluster, up, machine) for machine in changed):
         pause = " Writes pause when the primary restarts." if cluster.primary in changed else ""

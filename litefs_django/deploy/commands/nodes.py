@@ -42,7 +42,8 @@ def resync(cluster: Cluster, console: Console, name: str) -> None:
             f"A resync needs a majority without {name}, including a node with data. Start the other nodes first."
         )
     if not machine.is_witness:
-        require_space(cluster, 2 * int(sources[-1].ask("size_of_databases")), "A new copy needs", [machine])
+        size = int(sources[-1].ask("size_of_databases"))
+        require_space(cluster, 2 * size, "A new copy needs", [machine])  # for the snapshot's file, and the database
     kept = f"{layout.STATE}/before_resync/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
     console.confirm(f"Replace the data of {name} with the primary's, and keep the old data in {kept}")
     with console.step(f"Stopping {name}"):

@@ -111,21 +111,24 @@ class _Removal:
 
     def __init__(self, deployment: Deployment, file: SettingsFile, remaining: DeploySettings) -> None:
         self._deployment = deployment
-        self._cluster = cluster = deployment.cluster
+        self._cluster = deployment.cluster
         self._console = deployment.console
-        self._dns = DnsSetup(cluster, deployment.console, deployment.project)
         self._file = file
         self._remaining = remaining
-        self._history = history = History(cluster)
-        if cluster.newest is None:
+        self._dns = DnsSetup(self._cluster, self._console, deployment.project)
+        self._history = History(self._cluster)
+        newest = self._cluster.newest
+        if newest is None:
             raise DeployError("The first deploy is not complete. Change MACHINES, and deploy.")
-        self._nodes = cluster.newest.read_release(history.deployed).nodes
+        self._nodes = newest.read_release(self._history.deployed).nodes  # as deployed; the settings may have fewer
         new = sorted(set(remaining.machines) - set(self._nodes))
         if new:
             raise DeployError(f"{new[0]} is not deployed yet. Take it out of MACHINES until this command has finished.")
-        last = history.last
+        last = self._history.last
         self._continues = last.removes_machines and not last.is_done
-        self._previous = last.previous if self._continues else history.plan(history.deployed).previous
+        # The release for a later rollback. The copy without the machines gets another id, so `History.plan` would
+        # choose the deployed release, which has the same code.
+        self._previous = last.previous if self._continues else self._history.plan(self._history.deployed).previous
 
     def remove(self, names: Sequence[str]) -> None:
         """Ask the owner, end the memberships, and switch to the release without these nodes."""
@@ -173,7 +176,7 @@ class _Removal:
             )
         elif not self._continues:
             self._check_only_leaving([])
-        if not self._history.has_unsettled_data:
+        if not self._history.has_unsettled_data:  # otherwise, keep the intent of the interrupted rollback or restore
             self._begin("abandon-lost")
         self._deployment.replace_settings(self._file)
         cluster.is_abandoning = True

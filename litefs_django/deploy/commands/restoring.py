@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy import layout
@@ -38,37 +37,48 @@ class Restore:
     def __init__(
         self, cluster: Cluster, console: Console, typed: str, temporary: Path, options: Sequence[str] = ()
     ) -> None:
-        self._options = options
         self._cluster = cluster
         self._console = console
         self._typed = typed
-        self._install = partial(installing.install_stored, cluster, console, directory=temporary)
+        self._temporary = temporary
+        self._options = options
+        # This reads the status, which the history needs.
         self.primary = cluster.require_primary()
-        self._history = history = History(cluster)
-        self.last = last = history.last  # the operation before this command
-        if history.is_removing:
+        self._history = History(cluster)
+        if self._history.is_removing:
             raise DeployError("`litefs_deploy restore` cannot run while another command is unfinished.")
         assert cluster.newest is not None
+        # The operation and the releases before this command. They stay the same while it switches the machines.
+        self.last = self._history.last
         self.current = cluster.newest.facts.current
         self._previous = cluster.newest.facts.previous
-        is_same = last.action == "restore" and typed in (*last.values, last.moment)
-        # A finished restore is continued only for machines that have missed it.
-        continues = is_same and (not last.is_done or bool(history.late))
-        # Importing again would lose the writes since the switch.
-        self.needs_only_switch = continues and (history.is_switched or not last.changes_data)
-        if continues:
-            self.moment = last.moment
-            self._earlier = last.target  # the candidate for data from before the current release
-        else:
-            self.moment = typed
-            self._earlier = self._previous
+
+    @property
+    def _continues_last(self) -> bool:
+        """True if the last operation is this same restore, and it is unfinished, or some machines have missed it."""
+        last = self.last
+        is_same = last.action == "restore" and self._typed in (*last.values, last.moment)
+        return is_same and (not last.is_done or bool(self._history.late))
+
+    @property
+    def needs_only_switch(self) -> bool:
+        """True if an earlier run has replaced the data. Importing again would lose the writes since its switch."""
+        return self._continues_last and (self._history.is_switched or not self.last.changes_data)
+
+    @property
+    def moment(self) -> str:
+        """The moment to restore. A later run uses the stored one, because "17:59" means another one each day."""
+        return self.last.moment if self._continues_last else self._typed
+
+    def _install(self, id: str, nodes: Collection[str] | None = None) -> Release:
+        return installing.install_stored(self._cluster, self._console, id, self._temporary, nodes)
 
     def find_earlier(self, nodes: list[str]) -> str:
         """Return the release for data from before the current one's migrations, or ""."""
-        is_other = self._earlier not in ("", self.current)
-        if not is_other or self._cluster.is_too_old(self._earlier):
+        earlier = self.last.target if self._continues_last else self._previous
+        if earlier in ("", self.current) or self._cluster.is_too_old(earlier):
             return ""
-        return self._earlier if installing.can_run(self._cluster, self._earlier, nodes) else ""
+        return earlier if installing.can_run(self._cluster, earlier, nodes) else ""
 
     def run(self, *, replaces_secrets: bool) -> None:
         """Replace the data, unless an earlier run has, and bring all machines to the release that fits it."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 from django.template.defaultfilters import filesizeformat
 
@@ -33,7 +34,8 @@ def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -
     _show_origins(console, machines)
     _show_kept_copies(cluster, console, machines)
     console.note("")
-    _read_nodes(cluster, console, machines, shows_tables=not is_brief)
+    # The problems below come from this status. Unlike `read_status`, it is from the node that has printed the tables.
+    cluster.status = _ask_node(console, machines, shows_tables=not is_brief)
     flaws, warnings = visit.result()
     if old := too_old(cluster):
         warnings.append(f"The litefs_django on {names(old)} is too old for most subcommands. A deploy upgrades it.")
@@ -65,6 +67,7 @@ def _show_releases(cluster: Cluster, console: Console, release_id: str) -> list[
     """Print the release of each machine. Return the names of those that do not serve this one."""
     lacking = [machine.name for machine in cluster.absent]
     for machine in cluster.machines:
+        # A witness has no server.
         state = machine.facts.service if machine.is_witness else machine.facts.server_state
         if machine.facts.current != release_id or state not in ("serving", "active"):
             lacking.append(machine.name)
@@ -105,8 +108,8 @@ def _show_kept_copies(cluster: Cluster, console: Console, machines: Sequence[Mac
             console.note(f"{machine.name} keeps {filesizeformat(int(size))} of old data in {path} until you delete it.")
 
 
-def _read_nodes(cluster: Cluster, console: Console, machines: Sequence[Machine], *, shows_tables: bool) -> None:
-    """Read the cluster's status from a running node, and print the tables of litefs_status."""
+def _ask_node(console: Console, machines: Sequence[Machine], *, shows_tables: bool) -> Mapping[str, Any]:
+    """Return the JSON of litefs_status from a running node, and print its tables."""
     node = next((machine for machine in machines if machine.facts.service == "active"), machines[0])
     status = run_in_thread(node.read_status)
     if shows_tables:
@@ -114,4 +117,4 @@ def _read_nodes(cluster: Cluster, console: Console, machines: Sequence[Machine],
         # Leave out its verdict, the last paragraph, which covers only the nodes. Deployed releases cannot omit it.
         tables = text.decode(errors="replace").strip().rpartition("\n\n")[0]
         console.note(f"{tables}\n\n")
-    cluster.status = status.result() or {"reasons": [f"litefs_status fails on {node.name}."]}
+    return status.result() or {"reasons": [f"litefs_status fails on {node.name}."]}

@@ -44,7 +44,6 @@ class FirstArguments:
     balancer: bool
     dns: str | None
     base_settings: str | None
-    dry_run: bool = False
 
     def as_settings(self) -> DeploySettings:
         """Return the LITEFS_DEPLOY that these arguments stand for. Raise DeployError."""
@@ -83,7 +82,9 @@ def _destinations(deploy: DeploySettings) -> set[tuple[str, bool]]:
     return {(destination, name in deploy.witnesses) for name, destination in deploy.machines.items()}
 
 
-def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console) -> str:
+def settings_module(
+    file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console, *, is_dry_run: bool = False
+) -> str:
     """Load the site's own settings, ask the owner what they do not show, and return the text of the module."""
     deploy = replace(first.as_settings(), include=[])
     backup = first.backup_url()
@@ -126,17 +127,17 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "directories": json.dumps(_directories(project), ensure_ascii=False),
         "workers": _own_value(loaded, "WORKERS"),
         "shared_directories": _own_value(loaded, "SHARED_DIRECTORIES"),
-        "public_uploads": _public_uploads(file, first, loaded, console),
+        "public_uploads": _public_uploads(file, loaded, console, is_dry_run=is_dry_run),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
     return render(file.project, "litefs_settings.py-tpl", values)
 
 
-def _public_uploads(file: SettingsFile, first: FirstArguments, loaded: LoadedSettings, console: Console) -> str:
+def _public_uploads(file: SettingsFile, loaded: LoadedSettings, console: Console, *, is_dry_run: bool) -> str:
     """Return the code for PUBLIC_UPLOADS: the site's own value, or the owner's answer."""
     if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}) or not upload_access.has_uploads():
         return _own_value(loaded, "PUBLIC_UPLOADS")
-    if first.dry_run:
+    if is_dry_run:
         is_public = upload_access.assume(console, "The dry run assumes")
     else:
         is_public = upload_access.ask(console, file.path.name)
@@ -192,6 +193,7 @@ def _debug_variable(loader: Loader, text: str, loaded: LoadedSettings) -> dict[s
     for name in dict.fromkeys(name for name in loaded.variables if "DEBUG" in name):
         for value in ("False", "0", "false", ""):
             changed = loader.having({name: value}).load_settings(text)
+            # A proper subset: DEBUG is now off in some file, and on in no further one.
             if not changed.error and files_with_debug(changed) < before:
                 return {name: value}
     return {}
