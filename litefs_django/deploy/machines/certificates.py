@@ -42,14 +42,18 @@ def order_error(machine: Machine, domain: str) -> str:
 
 
 class _Opening:
-    """Configures each machine's Caddy, and prefers a copy of another machine's certificate to a new order."""
+    """Configures each machine's Caddy, and prefers a copy of another machine's certificate to a new order.
+
+    Only one machine at a time copies or orders. The steps that run for all machines at once write only their own
+    machine's entries, so the fields need no lock.
+    """
 
     def __init__(self, cluster: Cluster, release: str, domains: Sequence[str]) -> None:
         self._cluster = cluster
         self._release = release
         self._domains = domains
-        self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate
-        self._copied: set[tuple[Machine, str]] = set()
+        self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate, by the last `_read_missing`
+        self._copied: set[tuple[Machine, str]] = set()  # each machine and domain that has got a copy
         self._postponed: set[Machine] = set()  # those that may not order again yet
         self._unchanged: set[Machine] = set()  # those whose Caddy was not reloaded
 
@@ -104,7 +108,7 @@ class _Opening:
                 self._configure(machine)
 
         for machine in self._lacking():
-            self._cluster.each(catch_up, [machine], may_die=True)
+            self._cluster.each(catch_up, [machine], may_die=True)  # `each` gives up a machine that has died
         return not self._lacking()
 
     def _copy_to(self, machine: Machine) -> bool:

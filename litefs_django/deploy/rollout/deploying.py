@@ -21,7 +21,7 @@ from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, UploadMov
 from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
-from litefs_django.deploy.rollout.trying import check_not_older, try_release
+from litefs_django.deploy.rollout.trying import Trial, check_not_older, try_release
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +47,15 @@ class Shipment:
     is_new_site: bool  # True if the owner has named the domain and the machines
 
 
+@dataclass(frozen=True, kw_only=True)
+class _FoundNodes:
+    """The nodes after the installation, before the deploy starts any."""
+
+    running: list[Machine]
+    must_stop_all: bool  # True if they are too old to run beside this version
+    has_usable_primary: bool  # True if the new release can already use the site's databases
+
+
 class Rollout:
     """Installs a release, tries it, and switches to it. `directory` is for temporary files."""
 
@@ -61,34 +70,27 @@ class Rollout:
         self._release = shipment.release
         self._history = History(cluster)
         self._current = self._history.deployed  # the id of the deployed release; "" in a first deploy
-        self._had_data = any(machine.facts.has_data for machine in cluster.machines)
-
-        # The steps find these for later steps.
-        self._stops_all = False  # True if the nodes are too old to run beside this version
-        self._running: list[Machine] = []  # before the deploy has started any node
-        self._is_up = False  # True if the site has a primary that the new release can use
-        self._move: UploadMove | None = None  # while the deployed release still has its uploads in the database
-        self._needs_rehearsal = True
-        self._migrated: list[Machine] = []  # those whose server may start without litefs_migrate
-        self._data = shipment.data  # without the uploads, if the backup has them
+        self._had_data = any(machine.facts.has_data for machine in cluster.machines)  # before this deploy
 
     def deploy(self) -> None:
         """Run the steps in order. Each one does nothing if this deploy does not need it."""
         self._check_data_is_settled()
         self._install_release()
-        self._find_usable_nodes()
-        self._prepare_running_site()
-        self._try_release()
+        nodes = self._find_usable_nodes()
+        move = self._prepare_running_site(nodes)
+        trial = self._try_release(nodes)
         self._check_alerts()
         self._shipment.dns.install(self._release)
 
-        self._stop_old_nodes()
-        self._start_nodes()
-        self._prepare_started_site()
-        self._rehearse_and_switch()
+        if nodes.must_stop_all:
+            migrated = self._stop_old_nodes_and_try()
+            trial = Trial(trial.needs_rehearsal, migrated)
+        self._start_nodes(is_upgrade=nodes.must_stop_all)
+        data = self._prepare_started_site(nodes)
+        self._rehearse_and_switch(nodes, trial, move)
 
         self._finish_moving_uploads()
-        self._check_first_data()
+        self._check_first_data(data)
         self._shipment.dns.hand_over()
         self._record_key()
         finish(self._cluster, self._console, self._release, self._shipment.dns)
@@ -110,21 +112,26 @@ class Rollout:
             rebuilding.mark_as_new_site(self._cluster)
         installing.install(self._cluster, self._console, self._release, self._shipment.archive)
 
-    def _find_usable_nodes(self) -> None:
+    def _find_usable_nodes(self) -> _FoundNodes:
         """Find the nodes that can run beside this version. Stop those that have missed the site's upgrade."""
-        self._stops_all = upgrading.must_stop_all(self._cluster)
+        must_stop_all = upgrading.must_stop_all(self._cluster)
         upgrading.stop_left_behind(self._cluster, self._console)
-        self._running = self._cluster.running
-        self._is_up = bool(self._current and self._cluster.primary) and not self._stops_all
+        return _FoundNodes(
+            running=self._cluster.running,
+            must_stop_all=must_stop_all,
+            has_usable_primary=bool(self._current and self._cluster.primary) and not must_stop_all,
+        )
 
-    def _prepare_running_site(self) -> None:
-        """Create the table of the cache, which the trial's page may use, and begin to move the uploads."""
-        if self._is_up:
+    def _prepare_running_site(self, nodes: _FoundNodes) -> UploadMove | None:
+        """Create the table of the cache, which the trial's page may use. Begin and return a move of the uploads."""
+        if nodes.has_usable_primary:
             self._create_cache_table()
-        if self._must_move_uploads():
-            self._move = UploadMove(self._cluster, self._console, self._release)
-            if self._is_up:
-                self._move.begin()
+        if not self._must_move_uploads():
+            return None
+        move = UploadMove(self._cluster, self._console, self._release)
+        if nodes.has_usable_primary:
+            move.begin()
+        return move
 
     def _create_cache_table(self) -> None:
         if self._shipment.site.has_database_cache:
@@ -138,16 +145,17 @@ class Rollout:
             return bool(self._shipment.backup)
         return not installing.read_stored(self._cluster, self._current).shares_uploads
 
-    def _try_release(self) -> None:
+    def _try_release(self, nodes: _FoundNodes) -> Trial:
         """Try the release while the old one serves. Beside nodes that are too old, use copies of the databases."""
         cluster = self._cluster
+        if not nodes.must_stop_all:
+            return try_release(cluster, self._console, self._release)
         primary = cluster.primary
-        if not self._stops_all:
-            self._needs_rehearsal, self._migrated = try_release(cluster, self._console, self._release)
-        elif primary is not None and self._current:
-            upgrading.rehearse(cluster, self._console, primary, self._release)
-            check_not_older(cluster, self._console, self._release, primary.facts.current, may_be_broken=True)
-            self._needs_rehearsal = False
+        if primary is None or not self._current:
+            return Trial(needs_rehearsal=True, migrated=[])
+        upgrading.rehearse(cluster, self._console, primary, self._release)
+        check_not_older(cluster, self._console, self._release, primary.facts.current, may_be_broken=True)
+        return Trial(needs_rehearsal=False, migrated=[])
 
     def _check_alerts(self) -> None:
         machine = self._cluster.machines[0]
@@ -156,10 +164,8 @@ class Rollout:
             for warning in machine.task(self._release.id, "check_alerts"):
                 self._console.note(f"Warning: {warning}")
 
-    def _stop_old_nodes(self) -> None:
-        """Stop all nodes if they are too old, and run the trial, which had to wait for that."""
-        if not self._stops_all:
-            return
+    def _stop_old_nodes_and_try(self) -> list[Machine]:
+        """Stop all nodes, and run the trial, which had to wait for that. Return its `migrated` machines."""
         cluster = self._cluster
         console = self._console
         console.note(f"Warning: {upgrading.describe_stop(cluster)}")
@@ -172,7 +178,7 @@ class Rollout:
         self._store_intent()
         upgrading.stop_all(cluster, console)
         try:
-            self._migrated = try_release(cluster, console, self._release).migrated
+            return try_release(cluster, console, self._release).migrated
         except DeployError as error:
             if not could_serve:
                 raise
@@ -183,48 +189,53 @@ class Rollout:
     def _store_intent(self) -> None:
         self._cluster.store_intent(self._history.plan(self._release.id, generation=self._cluster.next_generation()))
 
-    def _start_nodes(self) -> None:
+    def _start_nodes(self, *, is_upgrade: bool = False) -> None:
         """Start the nodes if there is no primary, and check the data that they have or restore."""
         cluster = self._cluster
         console = self._console
         release = self._release
+        # The start changes both answers.
         is_repair = cluster.primary is None or is_any_pinned(cluster)
-        had_data = any(machine.facts.has_data for machine in cluster.data_nodes)
+        had_databases = any(machine.facts.has_data for machine in cluster.data_nodes)
         if cluster.primary is None or not self._current:
             self._store_intent()
-            start_nodes(cluster, console, release, is_new_cluster=not self._current, is_upgrade=self._stops_all)
+            start_nodes(cluster, console, release, is_new_cluster=not self._current, is_upgrade=is_upgrade)
         if self._shipment.backup and self._current:
             if not any(machine.facts.generation for machine in cluster.data_nodes):  # only a witness has survived
                 rebuilding.check_restored(cluster, console, release, replaces_secrets=False)
-            elif not had_data:
+            elif not had_databases:
                 rebuilding.note_moments(cluster, console)
         # Without a serving primary, the trial could not compare the release with the tables.
         if is_repair and self._current not in ("", release.id) and not cluster.is_too_old(self._current):
             check_not_older(cluster, console, release, self._current, may_be_broken=True)
 
-    def _prepare_started_site(self) -> None:
-        """Give a new site its first data, and create the table of the cache if that was not possible before."""
+    def _prepare_started_site(self, nodes: _FoundNodes) -> LocalData | None:
+        """Copy and return this computer's data. Create the table of the cache if that was not possible before."""
         cluster = self._cluster
-        if not self._current:
-            self._choose_first_data()
-        if self._data is not None:
-            with self._console.step(f"Copying {self._data}"):
-                self._data.copy_to(cluster, cluster.wait_for_primary(), self._release, self._directory, self._console)
-        if not self._is_up:
+        data = self._shipment.data if self._current else self._choose_first_data()
+        if data is not None:
+            with self._console.step(f"Copying {data}"):
+                data.copy_to(cluster, cluster.wait_for_primary(), self._release, self._directory, self._console)
+        if not nodes.has_usable_primary:
             self._create_cache_table()
+        return data
 
-    def _choose_first_data(self) -> None:
-        """Say which data the site starts with. Raise DeployError if its backup is missing, or does not fit."""
+    def _choose_first_data(self) -> LocalData | None:
+        """Say which data the site starts with, and return the part to copy from this computer.
+
+        Raise DeployError if its backup is missing, or does not fit.
+        """
         cluster = self._cluster
         console = self._console
         backup = self._shipment.backup
+        data = self._shipment.data
         filled_databases = []
         if backup or self._had_data:
             filled_databases = cluster.wait_for_primary().task(self._release.id, "databases_with_tables")
         if not filled_databases:
             if backup:
                 rebuilding.refuse_unless_new_site(cluster, backup)
-            if self._data is None:
+            if data is None:
                 reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
                 console.note(f"The site starts with an empty database: the machines are new, and {reason}.")
         elif not backup or (self._had_data and rebuilding.has_copied_data(cluster)):
@@ -232,46 +243,48 @@ class Rollout:
         else:
             console.note(f"The site starts with the data of the backup in {backup}.")
             rebuilding.check_restored(cluster, console, self._release, replaces_secrets=self._choices.replace_secrets)
-            if self._data is not None and self._data.uploads is not None:
-                console.note(f"Skipped {self._data.uploads}: the backup has the site's uploads.")
-                self._data = replace(self._data, uploads=None)
+            if data is not None and data.uploads is not None:
+                console.note(f"Skipped {data.uploads}: the backup has the site's uploads.")
+                return replace(data, uploads=None)
+        return data
 
-    def _rehearse_and_switch(self) -> None:
+    def _rehearse_and_switch(self, nodes: _FoundNodes, trial: Trial, move: UploadMove | None) -> None:
         """Try the migrations on a copy, and switch. Roll back if the release does not serve."""
         cluster = self._cluster
         switch = Switch(cluster, self._console, self._release, self._history.plan(self._release.id))
-        migrations = self._rehearse() if self._current and switch.is_needed else None
+        migrations = self._rehearse(trial, move) if self._current and switch.is_needed else None
         try:
             switch.begin()
-            self._switch(switch, migrations)
+            self._switch(switch, migrations, trial, move)
             switch.complete(cluster.machines)
         except NotServing as error:
-            failed = FailedDeploy(self._running, migrations.names if migrations else [])
+            failed = FailedDeploy(nodes.running, migrations.names if migrations else [])
             failure = roll_back_failure(cluster, self._console, self._directory, error, failed)
-            if self._move and self._current:
+            if move and self._current:
                 failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
             raise failure from error
 
-    def _rehearse(self) -> Migrations | None:
-        move_seconds = self._move.seconds if self._move else None
-        if not self._needs_rehearsal and move_seconds is None:
+    def _rehearse(self, trial: Trial, move: UploadMove | None) -> Migrations | None:
+        move_seconds = move.seconds if move else None
+        # A move needs the rehearsal's estimate for its hold, also without migrations.
+        if not trial.needs_rehearsal and move_seconds is None:
             return None
         keeps = self._choices.keep_serving
         return rehearse(self._cluster, self._console, self._release, keeps_serving=keeps, move_seconds=move_seconds)
 
-    def _switch(self, switch: Switch, migrations: Migrations | None) -> None:
+    def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial, move: UploadMove | None) -> None:
         """Switch all machines at once if the old release must not write meanwhile, and otherwise one by one."""
         if not self._current:
-            switch.together("Migrating, and starting the servers", self._move.catch_up if self._move else lambda: None)
-        elif self._move is not None:
+            switch.together("Migrating, and starting the servers", move.catch_up if move else lambda: None)
+        elif move is not None:
             self._cluster.wait_until_healthy(self._cluster.running)
             aliases = migrations.aliases if migrations else []
-            switch.together("Switching to the shared directory, while writes wait", self._move.catch_up, aliases)
+            switch.together("Switching to the shared directory, while writes wait", move.catch_up, aliases)
         elif migrations is not None and migrations.needs_hold:
             self._cluster.wait_until_healthy(self._cluster.running)
             switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)
         elif switch.is_needed:
-            switch.one_by_one(primary_first=migrations is not None, migrated=self._migrated)
+            switch.one_by_one(primary_first=migrations is not None, migrated=trial.migrated)
         else:
             switch.verify()
 
@@ -280,11 +293,11 @@ class Rollout:
         if self._release.shares_uploads:
             UploadMove(self._cluster, self._console, self._release).finish()
 
-    def _check_first_data(self) -> None:
+    def _check_first_data(self, data: LocalData | None) -> None:
         """Warn about domains and links in the data that do not fit the new site."""
         if not self._current:
             self._print_warnings("check_stored_domains", "The domain in the database was not checked")
-        if self._data is not None and self._data.uploads is not None:
+        if data is not None and data.uploads is not None:
             self._print_warnings("check_stored_links", "The links to uploads were not checked")
 
     def _print_warnings(self, task: str, failure: str) -> None:

@@ -40,21 +40,28 @@ def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
 
 
 class DnsSetup:
-    """The steps of a deploy for DNS: `check`, `announce`, `confirm`, `prove`, `install` and `hand_over`, in this order.
+    """The steps of a deploy for DNS. Without the setting DNS, they only remove the service.
 
-    Without the setting DNS, they only remove the service.
+    1. `check` only reads, and finds what the other steps have to do. A dry run ends after `announce`.
+    2. `confirm` and `prove` stop a deploy before it has changed a machine.
+    3. `install` runs before the switch, and changes no record of a new domain.
+    4. `hand_over` runs after the switch, so visitors reach only machines that serve.
+
+    A command that ships no code calls only `update_machines`.
     """
 
     def __init__(self, cluster: Cluster, console: Console, project: Path) -> None:
         self._cluster = cluster
         self._console = console
         self._project = project
-        self._config: Config | None = None  # the wanted one; None without the setting DNS
-        self._last: Config | None = None  # the one that the machines have
-        self._handovers: dict[str, Listing] = {}  # the domains whose records the machines do not keep yet
+        # The results of `check`.
+        self._config: Config | None = None  # the wanted one, without the new domains; None without the setting DNS
+        self._handovers: dict[str, Listing] = {}  # the new domains: the machines do not keep their records yet
         self._with_new_token: list[str] = []  # domains
+        self._new_addresses: set[str] = set()  # those that the service does not know yet
+        # The state of the machines, which `install` and `hand_over` change.
+        self._last: Config | None = None
         self._program = ""  # the id of the service's code
-        self._new: set[str] = set()  # the addresses that the service does not know yet
 
     def check(self) -> None:
         """Find the new domains, and read their records. Raise DeployError.
@@ -83,11 +90,11 @@ class DnsSetup:
                 self._with_new_token.append(domain)
 
     def update_machines(self, release: Release) -> None:
-        """Give the deployed service the site's present machines. Call this instead of the other steps."""
+        """Give the deployed service the site's present machines. It keeps its code."""
         if deployed := read_configs(self._cluster):
             self._set_machines(deployed[0], deployed)
-            keeping = next(machine for machine in self._cluster.machines if machine.facts.has_dns)
-            self.install(release, keeping.ask("link_name", str(layout.DNS_PROGRAM)))
+            program = _with_service(self._cluster)[0].ask("link_name", str(layout.DNS_PROGRAM))
+            self.install(release, program)
 
     def _set_machines(self, config: Config, deployed: Sequence[Config]) -> None:
         """Complete the wanted configuration with the present addresses and the former ones."""
@@ -100,7 +107,7 @@ class DnsSetup:
             former.update(deployed_config.former)
         self._config = replace(config, machines=machines, former=sorted((in_use | former) - current))
         self._last = deployed[0] if deployed else None
-        self._new = current - in_use
+        self._new_addresses = current - in_use
 
     def _addresses(self, deployed: Sequence[Config]) -> dict[str, Sequence[str]]:
         """Return the public addresses of each machine with data. An absent one keeps its last ones."""
@@ -191,7 +198,10 @@ class DnsSetup:
                 self._ask("prove", domain)
 
     def install(self, release: Release, program: str = "") -> None:
-        """Install the service. Start it for the domains that the machines keep already."""
+        """Install the service, and start it for the domains that the machines keep already.
+
+        `program` is the id of deployed code to keep. By default, the service gets this version.
+        """
         config = self._config
         if config is None:
             return
@@ -207,7 +217,7 @@ class DnsSetup:
         """Point the new domains to the machines. Until this has succeeded, each deploy asks again."""
         cluster = self._cluster
         if self._config is None:
-            running = [machine for machine in cluster.machines if machine.facts.has_dns]
+            running = _with_service(cluster)
             if running:
                 cluster.each(lambda machine: machine.change("remove_dns"), running, may_die=True)
                 self._console.note(
@@ -235,7 +245,7 @@ class DnsSetup:
         """The addresses that must have entered or left the records at the end of the deploy."""
         if self._config is None:
             return set()
-        entering = self._verdicts([]) if self._handovers else self._new
+        entering = self._verdicts([]) if self._handovers else self._new_addresses
         return {*self._config.former, *entering}
 
     def _configure(self, config: Config) -> None:
@@ -243,6 +253,7 @@ class DnsSetup:
         unit = render(self._project, "litefs-site-dns.service", {})
         last = self._last
         if last is not None:
+            # Each machine's copy has its own `node`, which is no change.
             config = replace(config, node=last.node, serial=last.serial)
             if config.as_text() != last.as_text():
                 config = replace(config, serial=last.serial + 1)
@@ -279,10 +290,13 @@ def _as_deploy_error(error: ProviderError, job: Job, place: str, env_file: str) 
 
 def read_configs(cluster: Cluster) -> list[Config]:
     """Return the machines' configurations, the newest first. A new token alone changes no generation."""
-    machines = [machine for machine in cluster.machines if machine.facts.has_dns]
-    texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), machines)
+    texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), _with_service(cluster))
     configs = (Config.parse(text) for text in texts.values())
     return sorted(filter(None, configs), key=lambda config: -config.serial)
+
+
+def _with_service(cluster: Cluster) -> list[Machine]:
+    return [machine for machine in cluster.machines if machine.facts.has_dns]
 
 
 def _addresses_in(machines: Mapping[str, Sequence[str]]) -> set[str]:

@@ -29,19 +29,23 @@ def start_nodes(
     A node starts with the release that it has. If it cannot, or in an upgrade, it takes this one, and is pinned.
     """
     stopped = _stopped_members(cluster)
-    survivors = [machine for machine in cluster.machines if cluster.is_abandoning and machine.facts.generation]
-    # The lost members would prevent a majority, so the survivors must then begin a new cluster.
-    has_lost_members = bool(survivors) and (not cluster.status or not set(cluster.members) <= set(release.nodes))
+    survivors = []  # of `abandon-lost`
+    if cluster.is_abandoning:
+        survivors = [machine for machine in cluster.machines if machine.facts.generation]
+    # Lost members would prevent a majority, so the survivors must then begin a new cluster. Without a status, the
+    # members are unknown.
+    may_have_lost_members = not cluster.status or not set(cluster.members) <= set(release.nodes)
 
     def start(machine: Machine) -> None:
         if not machine.facts.generation:  # its server waits for the switch
-            machine.change("switch", release.id, "", "")
+            machine.change("switch", release.id, "", "")  # without a previous release, and without a generation
             machine.change("restart")
         elif is_upgrade:
             machine.change("start_instead", release.id)
         elif machine in survivors or not _try_restart(machine):
             console.note(f"{machine.name} starts with release {release.id}. It holds requests until a deploy succeeds.")
-            machine.change("bootstrap" if machine in survivors and has_lost_members else "start_instead", release.id)
+            begins_cluster = machine in survivors and may_have_lost_members
+            machine.change("bootstrap" if begins_cluster else "start_instead", release.id)
         machine.read_facts()
 
     with console.step("Starting the nodes, which elect a primary"):
@@ -80,9 +84,17 @@ def _try_restart(machine: Machine) -> bool:
     if machine.facts.current not in machine.facts.releases:
         return False
     machine.change("restart")
-    # The wait ends with the first status or the first crash. A node that is only slow counts as started.
-    outcome = wait_for(lambda: machine.read_status().get("lease") or machine.ask("has_crashed"), _START_TIMEOUT)
-    return outcome != "yes"
+    has_crashed = False
+
+    def poll_start() -> bool:
+        nonlocal has_crashed
+        if machine.read_status().get("lease"):
+            return True
+        has_crashed = machine.ask("has_crashed") == "yes"
+        return has_crashed
+
+    wait_for(poll_start, _START_TIMEOUT)  # a node that is only slow counts as started
+    return not has_crashed
 
 
 def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:

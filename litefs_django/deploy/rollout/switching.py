@@ -52,25 +52,36 @@ def can_restart(cluster: Cluster, running: Sequence[Machine], machine: Machine) 
     return len(cluster.members) <= 1 or cluster.has_majority({*running} - {machine, *cluster.absent})
 
 
+def _serves_everywhere(cluster: Cluster, release: Release) -> bool:
+    """Return True if nodes run, and each of them serves this release with the highest generation."""
+
+    def serves(machine: Machine) -> bool:
+        is_switched = machine.facts.current == release.id and machine.facts.generation == cluster.generation
+        return is_switched and (machine.is_witness or bool(machine.facts.serving))
+
+    return bool(cluster.running and cluster.generation) and all(map(serves, cluster.running))
+
+
 class Switch:
-    """Carries out an intent, and chooses its generation. Call `begin`, then one way to switch, then `complete`."""
+    """Carries out an intent, and chooses its generation. `is_needed` is False if all nodes serve the release already.
+
+    Call `begin`, then one of `verify`, `one_by_one` and `together`, then `complete`.
+    """
 
     def __init__(self, cluster: Cluster, console: Console, release: Release, intent: Intent) -> None:
         self._cluster = cluster
         self._console = console
         self.release = release
-        self._running = cluster.running
-        self._intent = replace(intent, generation=cluster.generation)
-        is_served = bool(self._running and cluster.generation) and all(map(self._is_serving, self._running))
-        self.is_needed = intent.changes_data or not is_served
-        if self.is_needed:
+        self._running = cluster.running  # the primary last; `complete` adds those that it starts
+        self.is_needed = intent.changes_data or not _serves_everywhere(cluster, release)
+        if not self.is_needed:
+            generation = cluster.generation
+        elif intent.changes_data:
             # A change of the data also publishes its generation minus 1, so it needs two.
-            skipped = 1 if intent.changes_data else 0
-            self._intent = replace(intent, generation=cluster.next_generation() + skipped)
-
-    def _is_serving(self, machine: Machine) -> bool:
-        is_switched = (machine.facts.current, machine.facts.generation) == (self.release.id, self._intent.generation)
-        return is_switched and (machine.is_witness or bool(machine.facts.serving))
+            generation = cluster.next_generation() + 1
+        else:
+            generation = cluster.next_generation()
+        self._intent = replace(intent, generation=generation)
 
     def begin(self) -> None:
         """Store the intent, and give each machine the release's configuration."""

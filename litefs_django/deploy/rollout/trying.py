@@ -16,7 +16,7 @@ from litefs_django.deploy.rollout.switching import can_forward_page
 
 
 class Trial(NamedTuple):
-    may_migrate: bool  # False if the primary has all migrations of the release
+    needs_rehearsal: bool  # False if the primary has all migrations of the release, or they were rehearsed
     migrated: list[Machine]  # those that had all migrations, if the primary had them, too
 
 
@@ -24,7 +24,7 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
     """Start the release on the machines where it does not serve yet. Raise DeployError if it fails."""
     machines = [machine for machine in cluster.machines if _needs_trial(machine, release)]
     if not machines:
-        return Trial(may_migrate=False, migrated=[])
+        return Trial(needs_rehearsal=False, migrated=[])
     can_forward = can_forward_page(cluster, release)
 
     def try_on(machine: Machine) -> Any:
@@ -45,9 +45,9 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         check_not_older(cluster, console, release, cluster.primary.facts.current)
     migrated = [machine for machine, result in found.items() if result["is_migrated"]]
     if cluster.primary in migrated:
-        return Trial(may_migrate=False, migrated=migrated)
+        return Trial(needs_rehearsal=False, migrated=migrated)
     # A primary that needed no trial serves the release already.
-    return Trial(may_migrate=cluster.primary is None or cluster.primary in found, migrated=[])
+    return Trial(needs_rehearsal=cluster.primary is None or cluster.primary in found, migrated=[])
 
 
 def _needs_trial(machine: Machine, release: Release) -> bool:

@@ -111,7 +111,7 @@ def rollout_for(found: dict[str, Any], *, is_interactive: bool) -> Any:
     output = OutputWrapper(sys.stdout)
     rollout = object.__new__(deploying.Rollout)
     vars(rollout).update(_cluster=cluster, _console=Console(output, output, is_interactive=is_interactive, verbosity=0))
-    vars(rollout).update(_shipment=Mock(backup="file:///backup"), _release=Mock(), _data=None, _had_data=True)
+    vars(rollout).update(_shipment=Mock(backup="file:///backup", data=None), _release=Mock(), _had_data=True)
     return rollout
 
 
