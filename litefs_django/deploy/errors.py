@@ -28,6 +28,10 @@ class QueryAtImport(DeployError):
     """The site cannot be loaded without its tables."""
 
 
+class SettingsMistake(DeployError):
+    """The owner has to edit the deployment's settings file."""
+
+
 class ProviderError(DeployError):
     """The DNS provider has failed. It asks for a pause of `retry_after` seconds."""
 
@@ -46,6 +50,7 @@ class Refusals:
     def __init__(self) -> None:
         self._texts: list[str] = []
         self.preface = ""  # a paragraph before the reasons
+        self.needs_settings_file = False  # True if the owner has to open that file for one of them
 
     def __bool__(self) -> bool:
         return bool(self._texts)
@@ -55,8 +60,10 @@ class Refusals:
         paragraphs = [self.preface, *dict.fromkeys(self._texts)]
         return "\n\n".join(filter(None, paragraphs))
 
-    def add(self, *texts: str) -> None:
+    def add(self, *texts: str, needs_settings_file: bool = False) -> None:
         self._texts += texts
+        if needs_settings_file:
+            self.needs_settings_file = True
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -64,7 +71,7 @@ class Refusals:
         try:
             yield
         except DeployError as error:
-            self.add(str(error))
+            self.add(str(error), needs_settings_file=isinstance(error, SettingsMistake))
 
     def raise_if_any(self) -> None:
         if self:

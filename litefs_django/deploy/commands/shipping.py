@@ -14,7 +14,6 @@ from litefs_django._litefs.config.validators import redacted
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy.commands import dry_run, replacing
 from litefs_django.deploy.commands.deployment import Deployment
-from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.machine import names
@@ -37,7 +36,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         clearance = _check(deployment, stack, replaces_secrets=choices.replace_secrets)
         builder = clearance.builder
         with clearance.refusals.collecting():
-            data = _find_data(deployment, builder.site, choices.copy_data) if builder else None
+            data = _find_data(deployment, clearance, choices.copy_data) if builder else None
         _save_new_settings(deployment, clearance)
         clearance.report(shows_all=False)
         clearance.refusals.raise_if_any()
@@ -79,7 +78,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         _print_files(deployment, builder)
     clearance.report(shows_all=True)
     if clearance.refusals:
-        if not deployment.is_saved and clearance.needs_settings_file:
+        if not deployment.is_saved and clearance.refusals.needs_settings_file:
             deployment.console.note(
                 "A dry run writes no file. Run the command without --dry-run to get the generated settings as "
                 f"{deployment.file.path.name}. While the problems below remain, it changes no machine."
@@ -91,7 +90,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     replacing.check_deploy(cluster, deployment.console, is_dry_run=True)
     clearance.dns.announce()
     if cluster.newest is None:
-        lines = _plan_first_deploy(deployment, builder.site)
+        lines = _plan_first_deploy(deployment, clearance)
     else:
         release = _pack(deployment, clearance, installing.cluster_secrets(cluster), choices)
         ttl = builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")
@@ -123,18 +122,18 @@ def _check(deployment: Deployment, stack: ExitStack | None, *, replaces_secrets:
     return clearance
 
 
-def _find_data(deployment: Deployment, site: Site, copies_data: bool | None) -> LocalData | None:
+def _find_data(deployment: Deployment, clearance: Clearance, copies_data: bool | None) -> LocalData | None:
     """Return this computer's data, if a first deploy could copy it. Raise DeployError if the options do not fit it."""
     if deployment.cluster.newest is not None:
         if copies_data:
             deployment.console.note("--copy-data has no effect: the site is deployed, and keeps its data.")
         return None
-    data = LocalData.find(site)
+    data = clearance.find_local_data()
     if data is None:
         if copies_data:
             raise DeployError("--copy-data: this computer has no database that contains data. Remove the option.")
         return None
-    if data.uploads and copies_data is not False and site.project.is_relative_to(data.uploads.resolve()):
+    if data.uploads and copies_data is not False and deployment.project.is_relative_to(data.uploads.resolve()):
         raise DeployError(
             f"The uploads are in {data.uploads}, so the project's code and secrets would be copied as uploads. "
             "Move the uploads to a directory of their own, and set MEDIA_ROOT to it. Or add --no-copy-data."
@@ -150,7 +149,7 @@ def _save_new_settings(deployment: Deployment, clearance: Clearance) -> None:
         return
     if not clearance.refusals:
         next_step = "Commit it, and from now on run litefs_deploy without the domain and the machines."
-    elif clearance.needs_settings_file:
+    elif clearance.refusals.needs_settings_file:
         next_step = "No machine was changed. Fix the problems below, and run the same command again."
     else:
         return
@@ -167,14 +166,15 @@ def _pack(deployment: Deployment, clearance: Clearance, secrets: dict[str, str],
         time = clearance.deployed_release.requirements_time if clearance.deployed_release else ""
         if choices.update_requirements:
             time = datetime.now(UTC).isoformat()
-        return builder.write(deployment.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], replaced, time)
+        archive = deployment.temporary / _ARCHIVE
+        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time, clearance.known_warnings)
 
 
-def _plan_first_deploy(deployment: Deployment, site: Site) -> Iterator[str]:
+def _plan_first_deploy(deployment: Deployment, clearance: Clearance) -> Iterator[str]:
     if not deployment.is_saved:
         yield f"Settings: the deploy writes the generated settings to {deployment.file.path.name}."
     yield f"Node starts: {names(deployment.cluster.machines)}."
-    if data := LocalData.find(site):
+    if data := clearance.find_local_data():
         yield f"Data: the deploy copies {data} only if you agree, or with --copy-data."
     else:
         yield "Data: this computer has none to copy."
@@ -187,6 +187,7 @@ def _print_files(deployment: Deployment, builder: ReleaseBuilder) -> None:
     files = {} if deployment.is_saved else {deployment.file.path.name: deployment.file.text}
     files.update(builder.rendered)
     files["environment (without the values)"] = "".join(f"{name}\n" for name in builder.site.environment)
+    # Unsaved settings are shown above. Only they are shipped from the temporary directory.
     own = (name for name, path in builder.files.items() if deployment.is_saved or path.parent != deployment.temporary)
     files["files of the project"] = "".join(f"{name.removeprefix('site/')}\n" for name in own)
     for name, text in files.items():

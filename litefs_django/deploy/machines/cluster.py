@@ -37,7 +37,7 @@ class Cluster:
     """The machines of one deployment. The properties use the last facts and status, and ask no machine.
 
     `connect` reads the facts, and `read_status` the status. A machine that stops answering moves from `machines` to
-    `absent`. The functions that `each` runs in threads must not add or remove machines: `each` does that after all of
+    `absent`. The functions that `each` runs in threads must not change `machines`: `each` does that after all of
     them have ended.
     """
 

@@ -93,23 +93,26 @@ class ReleaseBuilder:
 
     def __init__(self, site: Site, requirements: Requirements, files: Mapping[str, Path]) -> None:
         self.site = site
-        self.known_warnings: Sequence[str] = ()
         self._requirements = requirements
         # Both have the names in the archive as their keys.
         self.rendered = dict(self._render())
         self.files = {f"site/{name}": path for name, path in files.items()}
 
+    @property
+    def root(self) -> Path:
+        """The deployed directory: that of manage.py, or one above it."""
+        return self._requirements.root
+
     def _outermost_directories(self) -> list[str]:
         """Return DIRECTORIES relative to the deployed directory, without those that are inside another one."""
-        root = self._requirements.root
-        paths = {Path(os.path.relpath(self.site.project / name, root)) for name in self.site.deploy.directories}
+        paths = {Path(os.path.relpath(self.site.project / name, self.root)) for name in self.site.deploy.directories}
         return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
 
     def _render(self) -> Iterator[tuple[str, str]]:
         """Yield the name and the text of each generated file."""
         values = self._template_values()
         yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
-        for name, text in own_metadata(self._requirements.root):
+        for name, text in own_metadata(self.root):
             yield f"metadata/{name}", text
         for name in _SCRIPTS:
             yield name, render(self.site.project, name, values)
@@ -128,7 +131,7 @@ class ReleaseBuilder:
             "site": site,
             "deploy": deploy,
             "litefs_version": binary.VERSION,
-            "directory": shlex.quote(site.project.relative_to(self._requirements.root).as_posix()),
+            "directory": shlex.quote(site.project.relative_to(self.root).as_posix()),
             "import_paths": [shlex.quote(path) for path in site.import_paths],
             "directories": shlex.join(deploy.directories),
             "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
@@ -163,7 +166,12 @@ class ReleaseBuilder:
                 yield f"{_unit(command)}.{kind}", render(self.site.project, f"scheduled.{kind}", values)
 
     def write(
-        self, archive: Path, secret: str, replaced_secrets: Sequence[str], requirements_time: str = ""
+        self,
+        archive: Path,
+        secret: str,
+        replaced_secrets: Sequence[str],
+        requirements_time: str = "",
+        known_warnings: Sequence[str] = (),
     ) -> Release:
         """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
@@ -171,9 +179,9 @@ class ReleaseBuilder:
         contents["environment"] = as_shell(site.environment).encode()
         contents[own_package.WHEEL_NAME] = own_package.make_wheel()
         ids = self._compute_ids(contents, secret, requirements_time)
-        root = self._requirements.root
-        shipped = [root / name.removeprefix("site/") for name in self.files]
-        commit = find_commit(root, [*shipped, *self.files.values()])
+        shipped = [self.root / name.removeprefix("site/") for name in self.files]
+        # These differ for litefs_settings.py, which is shipped from a temporary file.
+        commit = find_commit(self.root, [*shipped, *self.files.values()])
         release = Release(
             id=ids.release,
             venv=ids.venv,
@@ -192,7 +200,7 @@ class ReleaseBuilder:
             readers=site.readers,
             requirements_time=requirements_time,
             schedule={_unit(command): command for command in site.deploy.schedule},
-            known_warnings=self.known_warnings,
+            known_warnings=known_warnings,
             commit=commit.hash,
             has_uncommitted_changes=commit.has_changes,
             packed_at=int(time.time()),

@@ -66,6 +66,7 @@ def describe(
     description = Description(
         site=_site_settings(litefs, copy, _not_uploads([*storages.values(), *deploy.directories])),
         nodes={node.name: node.is_witness for node in litefs.cluster.nodes},
+        replicated=[database.alias for database in litefs.databases],
         errors=errors,
         warnings=warnings,
         findings=findings,
@@ -166,4 +167,5 @@ def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:
             f'Let the machines manage the records: run `{pip_command(["lexicon"])}`, set LITEFS_DEPLOY["DNS"] in '
             f'{file} to your provider, like "hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use a load '
             "balancer.",
+            needs_env_file=True,
         )

@@ -20,6 +20,7 @@ class Finding:
     message: str
     hint: str
     lines: Sequence[str] = ()  # the code that the hint tells the owner to write
+    needs_env_file: bool = False  # True if the hint advises a variable in the environment file
 
     @property
     def id(self) -> str:

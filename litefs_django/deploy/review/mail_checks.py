@@ -53,9 +53,10 @@ def _check_delivery(deploy: DeploySettings, file: str, senders: Sequence[str]) -
     hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and these lines with your mail server to {file}. {BLOCKED_PORTS}"
     if found := re.search(r"\.(console|dummy|filebased|locmem)\.", backend or ""):
         message = f"Mail goes to the {found[1]} backend, so no mail is delivered."
-        yield Finding("W112", message, hint, lines)
+        yield Finding("W112", message, hint, lines, needs_env_file=True)
     elif backend == _SMTP and host in ("localhost", "127.0.0.1"):
-        yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
+        message = "Mail goes to localhost, and litefs_deploy sets up no mail server there."
+        yield Finding("W112", message, hint, lines, needs_env_file=True)
     elif rejected:
         values = " and ".join(f"{name} is {getattr(settings, name)!r}" for name in rejected)
         hint = f"Add an address that your mail service has verified to {file}, like this:"
@@ -76,7 +77,10 @@ def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str)
             f'ntfys://HOST/TOPIC. For mail to ADMINS, turn "MAIL_ADMINS" on in {file}.'
         )
         message = "Nobody gets a message when a machine dies or the backup stops."
-        yield Finding("W114", message, hint if alerts else f"{hint} First add there:", () if alerts else _ALERTS)
+        if alerts:
+            yield Finding("W114", message, hint, needs_env_file=True)
+        else:
+            yield Finding("W114", message, f"{hint} First add there:", _ALERTS, needs_env_file=True)
 
 
 def alert_settings(alerts: AlertsConfig | None) -> dict[str, str]:

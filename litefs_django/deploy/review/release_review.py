@@ -11,7 +11,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
-from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
+from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals, SettingsMistake
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.import_paths import import_paths
 from litefs_django.deploy.packing.requirements import Requirements
@@ -38,11 +38,15 @@ class ReleaseReview:
         module.write_text(text, "utf-8")
         name = (project.directory / layout.SETTINGS_FILE).relative_to(project.root).as_posix()
         self.files = dict(sorted((project.files.shipped | {name: module}).items()))
-        self.site: Site | None = None  # stays None if the release does not load
+        self.loader = self._unpack()  # for the copy; `run` adds what its settings need in order to load
+
+        # The results of `run`. If the release does not load, `site` and `description` stay None.
+        self.site: Site | None = None
+        self.description: Description | None = None
         self.secret_key: str | None = None  # that of the release
-        self.findings: list[Finding] = []  # after `run`, without the silenced ones
+        self.findings: list[Finding] = []  # without the silenced ones
         self.warnings: list[str] = []  # these cannot stop a deploy
-        self._description: Description | None = None
+        # From `_describe_and_visit`. The later checks use these also if it has failed halfway.
         self._visited = Visited()
         self._lacking_packages: list[str] = []
 
@@ -50,12 +54,13 @@ class ReleaseReview:
         """Run as many checks as possible, so that the owner learns of all problems at once."""
         with refusals.collecting():
             self._check_directories()
-        self.loader = self._unpack()
         with refusals.collecting():
             shipped = self._check_settings(refusals)
             self._describe_and_visit(shipped, requirements, has_several_processes)
-        if self._description is not None:
-            self._report_errors_or_visit(self._description, refusals)
+        if self.description is None:  # the reason may be in the settings file
+            refusals.needs_settings_file = True
+        else:
+            self._report_errors_or_visit(self.description, refusals)
         self._check_files()
         if requirements is not None:
             self._check_requirements(requirements, refusals)
@@ -82,16 +87,17 @@ class ReleaseReview:
         """Describe and visit the release at the same time: each loads the whole site in a process of its own."""
         visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._temporary))
         try:
-            self._description = self._describe(shipped, has_several_processes)
+            self.description = self._describe(shipped, has_several_processes)
             if requirements is not None:  # uses the time while the visit still runs
-                self._lacking_packages = requirements.lacking(self._description.modules)
+                self._lacking_packages = requirements.lacking(self.description.modules)
         finally:
             self._visited = visit.result()
 
     def _report_errors_or_visit(self, description: Description, refusals: Refusals) -> None:
         project = self._project
         for error in description.errors:
-            refusals.add(f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}.")
+            text = f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}."
+            refusals.add(text, needs_settings_file=True)
         if description.errors:  # the visit has failed for the same reason
             return
         self.findings += [*self._visited.findings, *self._visited.assets]
@@ -101,7 +107,7 @@ class ReleaseReview:
     def _check_files(self) -> None:
         """Check the project's files, also if the release does not load: a missing file may be the cause."""
         project = self._project
-        description = self._description
+        description = self.description
         relative = description.storages if description else {}
         foreign = description.foreign_storages if description else {}
         uncollected = description.uncollected_files if description else ()
@@ -146,10 +152,12 @@ class ReleaseReview:
                 )
         if project.shared and SHARES_MEDIA_ROOT not in project.loaded.values:
             lines = "".join(f"\n\t    {line}" for line in file_checks.sharing_call())
-            raise DeployError(f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}')
+            raise SettingsMistake(
+                f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}'
+            )
         media = project.shared.get(MEDIA)
         if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
-            raise DeployError(
+            raise SettingsMistake(
                 f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
                 f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
             )
@@ -197,7 +205,7 @@ class ReleaseReview:
             **field_values(description.site),
         )
         self.findings += description.findings
-        self.warnings = [warning.replace(f"{self._copy}/", "") for warning in description.warnings]
+        self.warnings += [warning.replace(f"{self._copy}/", "") for warning in description.warnings]
         if reason := shipped.online_reason or project.loaded.online_reason:
             self.warnings.append(
                 f"The settings were loaded with the network and {deploy.env_file}. The site has failed without a "

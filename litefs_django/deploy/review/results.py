@@ -15,6 +15,7 @@ class Description:
 
     site: SiteSettings
     nodes: Mapping[str, bool]  # True for a witness
+    replicated: Sequence[str]  # the aliases of the databases on LiteFS
     errors: Sequence[str]  # of the system checks
     warnings: Sequence[str]  # of the system checks
     findings: Sequence[Finding]

@@ -7,6 +7,7 @@ import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from litefs_django.checks.local_data_scan import match_local_server
@@ -27,6 +28,7 @@ _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(
 _ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
 _FOR_DEVELOPMENT = re.compile(r"(\b|_)DEV(ELOPMENT)?_?(SERVER|\b|_)", re.IGNORECASE)  # like VITE_DEV_SERVER_URL
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
+_MAY_KEEP_OLD_VALUE = re.compile("FALLBACKS|DIRS?$")  # like SECRET_KEY_FALLBACKS and STATICFILES_DIRS
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
 _WRITABLE = (layout.STATE, "/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine
 
@@ -50,8 +52,8 @@ class SettingsChecks:
         yield from self._check_outside()
         yield from self._check_module(base)
         yield from self._check_debug()
-        yield from self._check_copies("SECRET_KEY")
-        yield from self._check_copies("STATIC_ROOT")
+        yield from self._check_secret_key()
+        yield from self._check_copies("STATIC_ROOT", "Add")
         yield from self._check_hosts(base)
         yield from self._check_replaced(base)
         yield from self._check_local_urls()
@@ -72,18 +74,21 @@ class SettingsChecks:
         if not shipped.error and not differing:
             return
         effect = f"Without them, these settings differ: {listing(differing)}." if differing else "They may be needed."
-        # A file that turns DEBUG on is for local use.
-        code = "W105" if project.loaded.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
+        # A file that turns DEBUG on is for local use, so its absence is only a warning.
+        has_debug_only_here = project.loaded.base.get("DEBUG") and not shipped.base.get("DEBUG", True)
+        code = "W105" if has_debug_only_here else "E114"
         read = {path for path in map(Path, project.loaded.files) if is_in_project(path, project.root)}
-        files = {path for file in read if file.is_file() for path in project.files.left_out(file)}
+        left_out = {path for file in read if file.is_file() for path in project.files.left_out(file)}
         dot_env = project.directory / ".env"
         if os.path.isfile(dot_env) and dot_env not in project.files.paths:
-            files.add(dot_env)
-        if others := [path for path in files if ".env" not in path.name]:
+            left_out.add(dot_env)
+        # A file with variables must not be shipped, so it gets other advice.
+        env_files = {path for path in left_out if ".env" in path.name}
+        if others := left_out - env_files:
             message = f"The settings read files that the release leaves out: {listing(map(project.name, others))}."
             hint = f"Move production's values to {self._file} and {self._env_file}, or ship the files with this line:"
-            yield Finding(code, f"{message} {effect}", hint, [adding(project, "INCLUDE", others)])
-        yield from self._check_variables(read, files.difference(others), code, effect)
+            yield Finding(code, f"{message} {effect}", hint, [adding(project, "INCLUDE", others)], needs_env_file=True)
+        yield from self._check_variables(read, env_files, code, effect)
 
     def _check_variables(self, read: set[Path], env_files: set[Path], code: str, effect: str) -> Iterator[Finding]:
         """Find variables that only this computer sets. The settings may have `read` them from the local `env_files`."""
@@ -94,7 +99,8 @@ class SettingsChecks:
             names = listing(variables) or f"those in {listing(map(self._project.name, env_files))}"
             message = f"The settings read variables that only this computer has: {names}. {effect}"
             lines = [f"{name}=..." for name in sorted(variables) if "DEBUG" not in name]
-            yield Finding(code, message, f"Add those that production needs to {self._env_file}.", lines)
+            hint = f"Add those that production needs to {self._env_file}."
+            yield Finding(code, message, hint, lines, needs_env_file=True)
 
     def _differing(self) -> list[str]:
         """Return the settings whose values differ between the checkout and the release, except by their paths."""
@@ -102,13 +108,16 @@ class SettingsChecks:
         shipped = self._shipped.values
         copy = _escaped(str(self._copy))
         root = _escaped(str(self._project.root))
-        texts = {name: json.dumps(shipped.get(name)) for name in {*here, *shipped} - {"SECRET_KEY"}}
         made_up = [_escaped(value) for value in self._shipped.stand_ins.values() if value]
-        return [
-            name
-            for name, text in texts.items()
-            if text.replace(copy, root) != json.dumps(here.get(name)) and not any(value in text for value in made_up)
-        ]
+        differing = []
+        for name in {*here, *shipped} - {"SECRET_KEY"}:
+            # As JSON, a path or a value is found at any depth.
+            text = json.dumps(shipped.get(name))
+            if any(value in text for value in made_up):  # the missing variable has its own refusal
+                continue
+            if text.replace(copy, root) != json.dumps(here.get(name)):
+                differing.append(name)
+        return differing
 
     def _check_outside(self) -> Iterator[Finding]:
         """Find assets and templates that the settings reach from the project, like BASE_DIR.parent / "frontend"."""
@@ -144,7 +153,7 @@ class SettingsChecks:
                 yield Finding("E115", message, f"Replace the import in {self._file} with:", [f"from {name} import *"])
             else:
                 hint = f"Set the variable that selects it in {self._env_file}{self._unset_variables('ENV|MODE')}."
-                yield Finding("E115", message, hint)
+                yield Finding("E115", message, hint, needs_env_file=True)
 
     def _unset_variables(self, pattern: str) -> str:
         """Return a remark that names the matching variables that the settings have read in vain, or ""."""
@@ -163,31 +172,39 @@ class SettingsChecks:
         if self._shipped.base.get("DEBUG") and (places := self._places(debug_lines.sharing_the_condition(modules))):
             message = f"The condition that leaves DEBUG true on the machines also chooses other settings: {places}."
             hint = f"Select production {variable}. Or remove the condition, and set those values in {self._file}."
-            yield Finding("E116", message, hint)
+            yield Finding("E116", message, hint, needs_env_file=True)
         elif places := self._places(debug_lines.reading_debug(modules)):
             message = f"DEBUG is true while the site's settings load, and these lines use it: {places}."
             hint = f"Turn it off {variable}, or replace the line that sets it with:"
-            yield Finding("E116", message, hint, _DEBUG_ONLY_LOCALLY)
+            yield Finding("E116", message, hint, _DEBUG_ONLY_LOCALLY, needs_env_file=True)
 
     def _places(self, lines: Iterable[tuple[Path, int]]) -> str:
         return listing(f"{self._project.name(self._in_checkout(str(path)))}:{line}" for path, line in lines)
 
-    def _check_copies(self, name: str) -> Iterator[Finding]:
-        """Find copies of a value that the machines' settings replace."""
-        old = self._shipped.base.get(name)
-        if not old or old == self._shipped.values.get(name):
-            return
-        texts = self._shipped.texts()
-        variables = [key for key, value in self._environment.items() if value == old]
-        copies = [place for own, place, text in texts if text == old and not re.search("FALLBACKS|DIRS?$", own)]
-        if name == "SECRET_KEY" and variables:
+    def _replaced_value(self, name: str) -> object:
+        """Return the site's own value of a setting if the machines use another one, or else None."""
+        own = self._shipped.base.get(name)
+        return own if own and own != self._shipped.values.get(name) else None
+
+    def _check_secret_key(self) -> Iterator[Finding]:
+        """Find the site's own key in a variable or in other settings, although the machines use another one."""
+        old = self._replaced_value("SECRET_KEY")
+        variables = [name for name, value in self._environment.items() if value == old]
+        if variables:
             message = f"The site takes its SECRET_KEY from {variables[0]}, but the machines use another key."
             lines = ["SECRET_KEY_FALLBACKS = [SECRET_KEY]", f'SECRET_KEY = os.environ["{variables[0]}"]']
             yield Finding("E117", message, f"Add to {self._file}:", lines)
-        elif copies:
+        else:
+            yield from self._check_copies("SECRET_KEY", "Unless data is encrypted with the old key, add")
+
+    def _check_copies(self, name: str, advice: str) -> Iterator[Finding]:
+        """Find copies of a value that the machines' settings replace. `advice` begins the hint."""
+        old = self._replaced_value(name)
+        texts = self._shipped.texts()
+        copies = [place for setting, place, text in texts if text == old and not _MAY_KEEP_OLD_VALUE.search(setting)]
+        if copies:
             message = f"The machines use another {name}, but these settings have the old value: {listing(copies)}."
-            hint = "Unless data is encrypted with the old key, add" if name == "SECRET_KEY" else "Add"
-            yield Finding("E117", message, f"{hint} to {self._file}:", [f"{place} = {name}" for place in copies])
+            yield Finding("E117", message, f"{advice} to {self._file}:", [f"{place} = {name}" for place in copies])
 
     def _check_hosts(self, module: str) -> Iterator[Finding]:
         allowed = map(str, self._shipped.base.get("ALLOWED_HOSTS") or ())
@@ -227,10 +244,10 @@ class SettingsChecks:
                 variables[place] = f"{same[0]}={url}"
             else:
                 lines[place] = f"{place} = {json.dumps(url)}"
-        for file, found in ((self._env_file, variables), (self._file, lines)):
-            if places := listing(found):
-                message = f"{places}: the URL leads to localhost, where visitors and the machines find no server."
-                yield Finding("W120", message, f"If it is the site's own address, add to {file}:", list(found.values()))
+        if variables:
+            yield replace(_as_local_urls(variables, self._env_file), needs_env_file=True)
+        if lines:
+            yield _as_local_urls(lines, self._file)
 
     def _check_log_files(self) -> Iterator[Finding]:
         """Find logs outside of the release. Django does not start if it cannot open one."""
@@ -265,6 +282,12 @@ def check_local_servers(project: Project, loaded: LoadedSettings) -> Iterator[Fi
             yield Finding("E119", message, f"{hint} To install it, add to {project.file}:", [line])
 
 
+def _as_local_urls(lines: Mapping[str, str], file: str) -> Finding:
+    """Return W120. `lines` has the line for `file` that corrects each place in the settings."""
+    message = f"{listing(lines)}: the URL leads to localhost, where visitors and the machines find no server."
+    return Finding("W120", message, f"If it is the site's own address, add to {file}:", list(lines.values()))
+
+
 def _escaped(text: str) -> str:
     """Return the text as it appears inside a string of JSON."""
     return json.dumps(text)[1:-1]
@@ -287,5 +310,5 @@ def _differences(place: str, own: object, value: object) -> Iterator[str]:
     elif isinstance(own, list) and isinstance(value, list):
         if any(item not in value for item in own):
             yield place
-    elif own not in (value, None, "django.db.backends.sqlite3"):
+    elif own not in (value, None, "django.db.backends.sqlite3"):  # the machines always replace that ENGINE
         yield place

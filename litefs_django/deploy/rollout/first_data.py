@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tarfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,17 +31,19 @@ class LocalData:
     directories: LocalDirectories
 
     @classmethod
-    def find(cls, site: Site) -> LocalData | None:
-        """Return None if there is no database and no directory with content."""
-        files = {alias: path for alias, path in _replicated(site).items() if path.is_file() and path.stat().st_size}
-        media = local_uploads() if site.stores_uploads else None
-        if MEDIA in site.shared and not site.stores_uploads and settings.MEDIA_ROOT:
-            media = Path(settings.MEDIA_ROOT).absolute()
-        directories = LocalDirectories(site)
-        if not files and not directories.filled:
+    def find(cls, site: Site, root: Path, aliases: Collection[str]) -> LocalData | None:
+        """Return None if there is no database and no directory with content.
+
+        `root` is the deployed directory, and `aliases` are those of the databases that the machines replicate.
+        """
+        replicated = {alias: path for alias, path in local_databases().items() if alias in aliases}
+        databases = {alias: path for alias, path in replicated.items() if path.is_file() and path.stat().st_size}
+        directories = LocalDirectories(site, root, replicated.values())
+        if not databases and not directories.filled:
             return None
-        has_uploads = bool(files) and media is not None and media.is_dir()
-        return cls(files, media if has_uploads else None, directories)
+        # Uploads belong to the rows that name them.
+        uploads = _find_uploads(site) if databases else None
+        return cls(databases, uploads, directories)
 
     def __str__(self) -> str:
         paths = dict.fromkeys([*self.databases.values(), self.uploads, *self.directories.filled])
@@ -80,11 +82,11 @@ class LocalDirectories:
     `private` are the environment file and the replicated databases, which are never copied as files.
     """
 
-    def __init__(self, site: Site) -> None:
-        self._project = site.project
+    def __init__(self, site: Site, root: Path, replicated: Iterable[Path]) -> None:
+        self._root = root  # the deployed directory
         listed = (*site.deploy.directories, *site.deploy.shared_directories)
         self._named = [Path(os.path.normpath(site.project / name)) for name in listed]
-        databases = [Path(f"{path}{end}") for path in _replicated(site).values() for end in ("", *SQLITE_SUFFIXES)]
+        databases = [Path(f"{path}{end}") for path in replicated for end in ("", *SQLITE_SUFFIXES)]
         self.private = {path.resolve() for path in (*databases, site.deploy.environment_path(site.project))}
         self.filled = [path for path in self._named if any(map(os.path.isfile, self._walk(path)))]
 
@@ -116,9 +118,7 @@ class LocalDirectories:
 
     def _pack(self, release: Release, names: Sequence[str], directory: Path) -> Path:
         """Return a tar in `directory`. All names are relative to the deployed directory, as in the release."""
-        # The deployed directory is that of manage.py, or one above it.
-        roots = (self._project, *self._project.parents)
-        root = next(path for path in roots if all(path / name in self._named for name in names))
+        root = self._root
         # A shared directory may be inside one that each machine keeps.
         others = [root / name for name in release.shared.values() if name not in names]
         archive = directory / "directories.tar"
@@ -134,10 +134,15 @@ class LocalDirectories:
         return archive
 
 
-def _replicated(site: Site) -> dict[str, Path]:
-    """Return this computer's file of each database that the machines replicate, by alias."""
-    files = local_databases()
-    return {alias: files[alias] for alias in files if f'DATABASES["{alias}"]["NAME"]' in site.node_settings}
+def _find_uploads(site: Site) -> Path | None:
+    """Return this computer's directory with the files that the machines' default storage must have."""
+    if site.stores_uploads:  # in the database
+        directory = local_uploads()
+    elif MEDIA in site.shared and settings.MEDIA_ROOT:
+        directory = Path(settings.MEDIA_ROOT).absolute()
+    else:  # in a storage that the deploy does not manage, such as S3
+        return None
+    return directory if directory is not None and directory.is_dir() else None
 
 
 def _writable(entry: tarfile.TarInfo) -> tarfile.TarInfo:

@@ -104,13 +104,11 @@ def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatc
     assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
 
 
-def test_other_files_are_not_copied_as_uploads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
     write(tmp_path / "data", dict.fromkeys(["a", "scans/b", "scans.txt", "site.db", "site.db-wal", "secrets"], ""))
-    monkeypatch.setattr(first_data, "local_databases", lambda: {"default": tmp_path / "data/site.db"})
-    site = Mock(
-        project=tmp_path, deploy=replace(DEPLOY, directories=[]), node_settings=['DATABASES["default"]["NAME"]']
-    )
-    data = first_data.LocalData({}, tmp_path / "data", first_data.LocalDirectories(site))
+    site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
+    directories = first_data.LocalDirectories(site, tmp_path, [tmp_path / "data/site.db"])
+    data = first_data.LocalData({}, tmp_path / "data", directories)
     data.copy_to(
         Mock(), primary := Mock(), Mock(not_uploads=["scans/"], shared={}, shares_uploads=False), tmp_path, Mock()
     )
@@ -130,15 +128,9 @@ def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = tmp_path / "checkout/src/data"
     monkeypatch.setattr(first_data, "local_databases", lambda: {"default": local / "site.db"})
-    site: Any = SimpleNamespace(
-        project=local.parent,
-        deploy=DEPLOY,
-        stores_uploads=False,
-        shared={},
-        node_settings={'DATABASES["default"]["NAME"]': ""},
-    )
+    site: Any = SimpleNamespace(project=local.parent, deploy=DEPLOY, stores_uploads=False, shared={})
     write(local, {"site.db": "", "secrets": "A=1", ".env.staging": "A=2", ".gitkeep": ""})
-    assert first_data.LocalData.find(site) is None
+    assert first_data.LocalData.find(site, tmp_path / "checkout", ["default"]) is None
 
     write(local, {"key": "local"})
     (local / "up").symlink_to("..")
@@ -147,7 +139,7 @@ def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.utime(sites[1] / "src/data/key", (0, 0))  # like the file of an earlier site
     with closing(sqlite3.connect(local / "queue")) as queue:
         queue.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
-        data, cluster = first_data.LocalData.find(site), Disks(*disks)
+        data, cluster = first_data.LocalData.find(site, tmp_path / "checkout", ["default"]), Disks(*disks)
         assert data is not None
         data.copy_to(cluster, disks[0], RELEASE, tmp_path, cluster.console)
     for copy in (each / "src/data" for each in sites):

@@ -175,6 +175,7 @@ class Owner:
             deployed=None,
             deployed_release=None,
             refusals=Refusals(),
+            known_warnings=[],
             dns=dns,
             report=lambda shows_all: None,
         )
