@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import tarfile
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -51,9 +52,9 @@ class LocalData:
 
     def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
         """Fill the databases that are empty, and the directories. `directory` is for temporary files."""
-        shared = [path for name, path in release.shared.items() if name != MEDIA]
-        self.directories.copy_to(cluster, cluster.data_nodes, release, release.directories, directory)
-        self.directories.copy_to(cluster, [primary], release, shared, directory)
+        shared = [path for name, path in release.shared.items() if name != MEDIA]  # that one has the uploads
+        self.directories.copy_to(cluster, cluster.data_nodes, release, "DIRECTORIES", release.directories, directory)
+        self.directories.copy_to(cluster, [primary], release, "SHARED_DIRECTORIES", shared, directory)
         filled = primary.task(release.id, "databases_with_tables") if self.databases else []
         for alias, path in self.databases.items():
             if alias in filled:
@@ -65,14 +66,19 @@ class LocalData:
             primary.change("import_data", release.id, data=archive)
 
     def _pack_uploads(self, root: Path, release: Release, directory: Path) -> Path:
-        """Return a tar in `directory`, without private files."""
-        skipped = {f"./{path.relative_to(root)}" for path in self.directories.private if root in path.parents}
+        """Return a tar in `directory`, without private files.
+
+        Visitors have chosen the names and the contents. So unlike `LocalDirectories`, this skips no file for its name,
+        and copies a SQLite file byte for byte.
+        """
+        skipped = self.directories.private - {root}
         if not release.shares_uploads:
             # The files of other storages must not reach the database.
-            skipped.update(f"./{prefix.rstrip('/')}" for prefix in release.not_uploads)
+            skipped |= {root / prefix for prefix in release.not_uploads}
         archive = directory / "uploads.tar"
-        with tarfile.open(archive, "w", dereference=True) as tar:
-            tar.add(root, ".", filter=lambda entry: None if entry.name in skipped else entry)
+        with _writing_tar(archive, f"The uploads in {root}") as tar:
+            for path in _walk(root, is_skipped=lambda path: path in skipped):
+                tar.add(path, "." if path == root else f"./{path.relative_to(root).as_posix()}", recursive=False)
         return archive
 
 
@@ -85,53 +91,72 @@ class LocalDirectories:
     def __init__(self, site: Site, root: Path, replicated: Iterable[Path]) -> None:
         self._root = root  # the deployed directory
         listed = (*site.deploy.directories, *site.deploy.shared_directories)
-        self._named = [Path(os.path.normpath(site.project / name)) for name in listed]
+        named = [Path(os.path.normpath(site.project / name)) for name in listed]
         databases = [Path(f"{path}{end}") for path in replicated for end in ("", *SQLITE_SUFFIXES)]
         self.private = {path.resolve() for path in (*databases, site.deploy.environment_path(site.project))}
-        self.filled = [path for path in self._named if any(map(os.path.isfile, self._walk(path)))]
+        self.filled = [path for path in named if any(map(os.path.isfile, _walk(path, self._is_skipped)))]
 
-    def _walk(self, path: Path, above: Collection[Path] = ()) -> Iterator[Path]:
-        """Yield the directories and the files to copy. Follow links, except those that lead upwards."""
-        try:
-            if path.is_dir() and not any(parent.is_relative_to(path.resolve()) for parent in above):
-                yield path
-                for child in sorted(path.iterdir()):
-                    yield from self._walk(child, [*above, path.resolve()])
-            elif path.is_file() and self._is_wanted(path):
-                yield path
-        except OSError as error:
-            raise DeployError(f"{path} cannot be read: {error.strerror}. Change its permissions.") from error
-
-    def _is_wanted(self, path: Path) -> bool:
+    def _is_skipped(self, path: Path) -> bool:
+        if path.is_dir():
+            return False
         if path.name.endswith(SQLITE_SUFFIXES) and _is_sqlite(Path(str(path).rpartition("-")[0])):
             # The copy of the database includes its journal.
-            return False
+            return True
         is_private = path.resolve() in self.private or path.name == ".env" or path.name.startswith(".env.")
-        return not is_private and path.name not in (".gitignore", ".gitkeep")
+        return is_private or path.name in (".gitignore", ".gitkeep")
 
     def copy_to(
-        self, cluster: Cluster, machines: Sequence[Machine], release: Release, names: Sequence[str], directory: Path
+        self,
+        cluster: Cluster,
+        machines: Sequence[Machine],
+        release: Release,
+        key: str,
+        names: Sequence[str],
+        directory: Path,
     ) -> None:
-        if names and self.filled:
-            archive = self._pack(release, names, directory)
-            cluster.each(lambda machine: machine.change_files("import_directories", release.id, data=archive), machines)
-
-    def _pack(self, release: Release, names: Sequence[str], directory: Path) -> Path:
-        """Return a tar in `directory`. All names are relative to the deployed directory, as in the release."""
-        root = self._root
-        # A shared directory may be inside one that each machine keeps.
-        others = [root / name for name in release.shared.values() if name not in names]
+        """Copy the directories that this `key` of LITEFS_DEPLOY lists. `names` are relative to the deployed one."""
+        if not names or not self.filled:
+            return
         archive = directory / "directories.tar"
-        try:
-            with tarfile.open(archive, "w", dereference=True) as tar:
-                for path in (path for name in names for path in self._walk(root / name)):
-                    if any(map(path.is_relative_to, others)):
-                        continue
-                    source = copy_database(path, directory / "database") if _is_sqlite(path) else path
-                    tar.add(source, path.relative_to(root).as_posix(), recursive=False, filter=_writable)
-        except OSError as error:
-            raise DeployError(f'LITEFS_DEPLOY["DIRECTORIES"] cannot be copied: {error}.') from error
-        return archive
+        with _writing_tar(archive, f'LITEFS_DEPLOY["{key}"]') as tar:
+            for path in self._paths_to_copy(release, names):
+                # The site may be using a database.
+                source = copy_database(path, directory / "database") if _is_sqlite(path) else path
+                tar.add(source, path.relative_to(self._root).as_posix(), recursive=False, filter=_writable)
+        cluster.each(lambda machine: machine.change_files("import_directories", release.id, data=archive), machines)
+
+    def _paths_to_copy(self, release: Release, names: Sequence[str]) -> Iterator[Path]:
+        # A shared directory may be inside one that each machine keeps.
+        others = [self._root / name for name in release.shared.values() if name not in names]
+        for name in names:
+            for path in _walk(self._root / name, self._is_skipped):
+                if not any(map(path.is_relative_to, others)):
+                    yield path
+
+
+def _walk(path: Path, is_skipped: Callable[[Path], bool], above: Collection[Path] = ()) -> Iterator[Path]:
+    """Yield the directories and the files to copy. Follow links, except those that lead upwards or nowhere."""
+    try:
+        if not (path.is_dir() or path.is_file()) or is_skipped(path):
+            return
+        if path.is_file():
+            yield path
+        elif not any(parent.is_relative_to(path.resolve()) for parent in above):
+            yield path
+            for child in sorted(path.iterdir()):
+                yield from _walk(child, is_skipped, [*above, path.resolve()])
+    except OSError as error:
+        raise DeployError(f"{path} cannot be read: {error.strerror}. Change its permissions.") from error
+
+
+@contextmanager
+def _writing_tar(archive: Path, subject: str) -> Iterator[tarfile.TarFile]:
+    """Yield a new archive that stores the content of links. `subject` begins the message of an error."""
+    try:
+        with tarfile.open(archive, "w", dereference=True) as tar:
+            yield tar
+    except OSError as error:
+        raise DeployError(f"{subject} cannot be copied: {error}.") from error
 
 
 def _find_uploads(site: Site) -> Path | None:

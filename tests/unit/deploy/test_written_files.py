@@ -116,6 +116,27 @@ def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
         assert archive.getnames() == [".", "./a", "./scans.txt"]
 
 
+def test_links_among_the_uploads(tmp_path: Path) -> None:
+    write(tmp_path, {"media/.env": "an upload", "elsewhere/a": ""})
+    for name, target in {"dangling": "missing", "linked": "../elsewhere", "loop": "loop", "up": ".."}.items():
+        (tmp_path / "media" / name).symlink_to(target)
+    site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
+    data = first_data.LocalData({}, tmp_path / "media", first_data.LocalDirectories(site, tmp_path, []))
+    primary = Mock()
+    data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
+    with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
+        assert archive.getnames() == [".", "./.env", "./linked", "./linked/a"]
+
+
+def test_an_error_names_the_list_of_its_directory(tmp_path: Path) -> None:
+    write(tmp_path, {"reports/a": ""})
+    site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[], shared_directories=["reports"]))
+    data = first_data.LocalData({}, None, first_data.LocalDirectories(site, tmp_path, []))
+    release = Mock(directories=[], shared={"reports": "reports"})
+    with pytest.raises(DeployError, match=r'"SHARED_DIRECTORIES"\] cannot be copied'):
+        data.copy_to(Mock(), Mock(), release, tmp_path / "missing", Mock())
+
+
 @pytest.mark.exhaustive
 def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR, "/media/"'})
