@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import configparser
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from litefs_django._litefs.system.paths import exists
@@ -32,13 +32,20 @@ _COMPILED = (*_SHARED, "requirements/main.txt", "requirements/requirements.txt",
 
 def choose(project: Path) -> tuple[Path, Path | None]:
     """Return the directory of the Python project, and the file. A workspace's lock file is above that directory."""
-    for names in (_FIRST, (*_OTHERS, *_DECLARATIONS)):
-        for directory in _directories(project):
-            for path in _existing(directory, names):
-                # A pyproject.toml with dynamic dependencies counts only in the second round.
-                if _names_dependencies(path, accepts_dynamic=names is not _FIRST):
-                    return directory, next(_more_exact_files(path), path)
-    return project, None
+    # A pyproject.toml with dynamic dependencies counts only if no file of the first kind exists.
+    return (
+        _choose_among(project, _FIRST, accepts_dynamic=False)
+        or _choose_among(project, (*_OTHERS, *_DECLARATIONS), accepts_dynamic=True)
+        or (project, None)
+    )
+
+
+def _choose_among(project: Path, names: Sequence[str], *, accepts_dynamic: bool) -> tuple[Path, Path] | None:
+    for directory in _directories(project):
+        for path in _existing(directory, names):
+            if _names_dependencies(path, accepts_dynamic=accepts_dynamic):
+                return directory, next(_more_exact_files(path), path)
+    return None
 
 
 def _existing(directory: Path, names: Iterable[str]) -> Iterator[Path]:

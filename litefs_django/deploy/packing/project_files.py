@@ -37,19 +37,25 @@ class ProjectFiles:
         included: Collection[Path] = (),
     ) -> None:
         self.root = root
-        self.tracked: set[Path] = set()  # by git
-        self._ignored: set[Path] = set()
         self._private = {path.resolve() for path in private}
         self._kept = set(kept)
         self._uploads = uploads.resolve() if uploads and uploads not in kept else None
         self._included = set(included)
         self._above_included = {parent for path in included for parent in path.parents}
+
+        # `_ask_git` fills these two. The walk calls it again for each repository inside, before it enters that one.
+        self.tracked: set[Path] = set()
+        self._ignored: set[Path] = set()
         self._ask_git(root)
         found = set(self._walk(root, (root.resolve(),), "unless ignored"))
-        data = {path for path in found - self.tracked - self._included if self._kept.intersection(path.parents)}
-        self.paths = found - data
+
+        self.paths = {path for path in found if not self._is_local_data(path)}
         self.shipped = {path.relative_to(root).as_posix(): path for path in sorted(self.paths)}  # by relative name
         self.shipped_ignored = list(filter(self.is_ignored, self.paths))
+
+    def _is_local_data(self, path: Path) -> bool:
+        """Return True for a file in a kept directory that neither git nor INCLUDE names."""
+        return path not in self.tracked and path not in self._included and not self._kept.isdisjoint(path.parents)
 
     def is_ignored(self, path: Path) -> bool:
         return not self._ignored.isdisjoint([path, *path.parents])

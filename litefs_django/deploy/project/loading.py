@@ -31,6 +31,7 @@ _VISIT_SETTINGS = "litefs_django.deploy.local.visit_settings"
 _OF_THE_SYSTEM = re.compile(r"PATH|LANG|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPREFIX)|(LC|LD|DYLD|NIX|CONDA)_\w+")
 _SECRET_KEY = secrets.token_urlsafe(50)
 _TIMEOUT = 300  # seconds
+_RECENT_VARIABLES = 3  # of those that failing settings have read in vain, the last few may be the cause
 _ERROR_LINES = 200  # from the end of a failed process's output
 
 
@@ -71,7 +72,7 @@ class Loader:
     project: Path  # the directory of manage.py
     variables: Mapping[str, str]  # the whole environment of the process
     temporary: Path  # the only directory in which it may write
-    has_online_settings: bool = False
+    has_online_settings: bool = False  # True lets the settings use the network while they load
 
     @classmethod
     def for_checkout(cls, project: Path, temporary: Path) -> Loader:
@@ -108,15 +109,20 @@ class Loader:
         """Run this text of a settings module. Make up missing variables, so that the owner learns of all at once."""
         loaded = self._load(text, {})
         while loaded.error and loaded.unset:
-            for name, value in _guesses(loaded):
-                attempt = self._load(text, {**loaded.stand_ins, name: value})
-                # The settings have come further if they have asked for another variable.
-                if not attempt.error or set(attempt.variables) - set(loaded.variables):
-                    break
-            else:
-                return loaded
-            loaded = replace(attempt, online_reason=attempt.online_reason or loaded.online_reason)
+            further = self._load_with_guess(text, loaded)
+            if further is None:
+                break
+            loaded = further
         return loaded
+
+    def _load_with_guess(self, text: str, failed: LoadedSettings) -> LoadedSettings | None:
+        """Make up one more variable. Return the result of the first guess that helps, or None."""
+        for name, value in _guesses(failed):
+            attempt = self._load(text, {**failed.stand_ins, name: value})
+            # The settings have come further if they have asked for another variable.
+            if not attempt.error or set(attempt.variables) - set(failed.variables):
+                return replace(attempt, online_reason=attempt.online_reason or failed.online_reason)
+        return None
 
     def load_valid_settings(self, text: str, env_file: str) -> LoadedSettings:
         """Like `load_settings`, but raise the error of the settings."""
@@ -141,6 +147,7 @@ class Loader:
             if not offline.need_of_settings():
                 raise
         else:
+            # Settings that catch the refusal may load, but without their secrets.
             is_complete = not loaded.error and loaded.values.get("SECRET_KEY")
             if is_complete or not offline.need_of_settings():
                 return loaded
@@ -235,17 +242,21 @@ def _is_database_url(name: str) -> bool:
     return re.search("(DATABASE|DB)_UR[LI]$", name) is not None
 
 
-def example_value(name: str) -> str:
-    """Return the value to suggest for a variable."""
+def _usual_value(name: str) -> str | None:
     if _is_database_url(name):
         return "sqlite:///db.sqlite3"
-    return "False" if name.endswith("DEBUG") else "..."
+    return "False" if name.endswith("DEBUG") else None
+
+
+def example_value(name: str) -> str:
+    """Return the value to suggest for a variable."""
+    return _usual_value(name) or "..."
 
 
 def _guesses(failed: LoadedSettings) -> Iterator[tuple[str, str]]:
     """Yield variables and values that may mend the error."""
     # One variable of this computer, such as DATABASE_URL, may make several others unnecessary.
-    for name in failed.unset[-3:]:
+    for name in failed.unset[-_RECENT_VARIABLES:]:
         if _is_database_url(name) and name in os.environ:
             yield name, os.environ[name]
     # The likely cause is the last variable that the exception names, or else the last one that was read.
@@ -258,8 +269,8 @@ def _guesses(failed: LoadedSettings) -> Iterator[tuple[str, str]]:
 
 def _stand_ins(name: str) -> Iterator[str]:
     """Yield values that the settings may accept. No server has these addresses."""
-    if example_value(name) != "...":
-        yield example_value(name)
+    if usual := _usual_value(name):
+        yield usual
     if re.search("UR[LI]|DSN|ORIGIN", name):
         yield from (f"{scheme}://{PLACEHOLDER}.invalid/" for scheme in ("https", "redis", "smtp"))
     if "HOST" in name:

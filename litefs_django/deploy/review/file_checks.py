@@ -24,11 +24,13 @@ _ONE_MACHINE_EACH = (
 )
 _NO_BACKUP = "No backup has these files: they are lost with the machine."
 _MAX_SINGLE_FILES = 3  # for more files, a hint names their directory
+_Needed = tuple[Path, Path]  # a file that is left out although Django would load it, and an entry for INCLUDE
 
 
 def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     """Return the line that adds paths to a list in LITEFS_DEPLOY."""
-    if key == "INCLUDE" and project.deploy.include is None:  # the line replaces the default
+    if key == "INCLUDE" and project.deploy.include is None:
+        # By default, ignored static files and translations are shipped. The line ends that, so it must name them.
         with_ignored = {directory for path in project.files.shipped_ignored for directory in path.parents}
         paths = [*paths, *with_ignored.intersection([*project.static_directories, *project.locale_directories])]
     names = {project.name(path) for path in paths}
@@ -57,7 +59,6 @@ def check_left_out(project: Project) -> Iterator[Finding]:
     if outside := [entry for entry in include if not project.path(entry).is_relative_to(project.root)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: the release lacks {listing(outside)}, which is not in {project.root}.'
         yield Finding("E102", message, f"Link to it from there, and name the link in {project.file}.")
-    # Each file that is left out although Django would load it, with an entry for INCLUDE.
     needed = dict(chain(_needed_assets(project), _needed_code(project), _needed_by_settings(project)))
     if needed:
         message = f"The site seems to need files that the release leaves out: {listing(map(project.name, needed))}."
@@ -81,7 +82,7 @@ def _check_tracked(project: Project, paths: Iterable[Path]) -> Iterator[Finding]
         yield Finding("W101", message, f'If the code opens them, add them to "INCLUDE" in {project.file}.')
 
 
-def _needed_assets(project: Project) -> Iterator[tuple[Path, Path]]:
+def _needed_assets(project: Project) -> Iterator[_Needed]:
     for directory in (*project.static_directories, *project.template_directories):
         found = list(project.files.left_out(directory))
         for path in found:
@@ -90,14 +91,14 @@ def _needed_assets(project: Project) -> Iterator[tuple[Path, Path]]:
                 above for above in path.parents if above.is_relative_to(directory) and project.files.is_ignored(above)
             ]
             if ignored:
-                yield path, ignored[-1]
+                yield path, ignored[-1]  # the outermost one
             elif len(found) <= _MAX_SINGLE_FILES:
                 yield path, path
             else:
                 yield path, Path(os.path.commonpath(found))
 
 
-def _needed_code(project: Project) -> Iterator[tuple[Path, Path]]:
+def _needed_code(project: Project) -> Iterator[_Needed]:
     for directory in project.locale_directories:
         yield from ((path, directory / "**/*.mo") for path in project.files.left_out(directory) if path.suffix == ".mo")
     for path in chain.from_iterable(map(project.files.left_out, project.app_directories)):
@@ -105,7 +106,7 @@ def _needed_code(project: Project) -> Iterator[tuple[Path, Path]]:
             yield path, path.parent if path.parent.name == "migrations" else path
 
 
-def _needed_by_settings(project: Project) -> Iterator[tuple[Path, Path]]:
+def _needed_by_settings(project: Project) -> Iterator[_Needed]:
     for name, place, path in project.named_paths():
         is_data = place in project.written_paths or name in ("LOGGING", "DATABASES") or path.suffix in (".log", ".env")
         if os.path.isfile(path) and not is_data and str(path) not in project.loaded.files:
@@ -117,17 +118,21 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
     for place, path in storages.items():
         if not project.keeps(path):
             yield _as_lost_storage(project, place, path)
-    written = project.written_paths.items()
-    others = {place: path for place, path in written if not project.keeps(path) and path not in storages.values()}
     databases = {place: path for _, place, path in project.named_paths() if path.suffix in DATABASE_EXTENSIONS}
-    for place in list(others):
+    local = {}  # logs and caches
+    shared = {}
+    for place, path in project.written_paths.items():
+        if project.keeps(path) or path in storages.values():
+            continue
         if place.startswith("HUEY["):
-            del others[place]
             yield _as_lost_queue(project, place)
         elif place in databases:
-            yield _as_lost_database(project, place, databases[place], others.pop(place))
-    local = {place: path for place, path in others.items() if project.is_local_data(place)}
-    if shared := {place: path for place, path in others.items() if place not in local}:
+            yield _as_lost_database(project, place, databases[place], path)
+        elif project.is_local_data(place):
+            local[place] = path
+        else:
+            shared[place] = path
+    if shared:
         yield _as_lost_files(project, shared, "SHARED_DIRECTORIES", "To share the files and back them up")
     if local:
         yield _as_lost_files(project, local, "DIRECTORIES", "To let each machine keep its own")
@@ -149,7 +154,7 @@ def _as_lost_database(project: Project, place: str, path: Path, written: Path) -
         )
         return Finding("E112", message, hint)
     lines = []
-    if written == path:
+    if written == path:  # the file lies among the code, so it has to move
         written = project.path("data")
         is_url = any(found == place and text.startswith("sqlite:///") for _, found, text in project.loaded.texts())
         value = f"sqlite:///data/{path.name}" if is_url else f"data/{path.name}"

@@ -97,28 +97,41 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
 
 
 def _missing_runs(record: list[Any] | dict[str, Any], commands: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the code and each time of a job: a record with a crontab's time and a dotted path, as in CRONJOBS."""
-    values = list(record.values() if isinstance(record, dict) else record)
+    """Yield the code and each time of a job, unless one of the commands seems to run it.
+
+    A job is a record with a crontab's time and a dotted path, in any order. For example, an entry of CRONJOBS:
+    ("0 4 * * *", "django.core.management.call_command", ["clearsessions"]).
+    """
+    values = record.values() if isinstance(record, dict) else record
     texts = [value for value in values if isinstance(value, str)]
     times = next(filter(None, map(as_calendar_events, texts)), None)
     function = next(filter(None, map(_FUNCTION.fullmatch, texts)), None)
     if not times or not function:
         return
-    if isinstance(record, dict):
-        values = [record.get("args"), record.get("kwargs")]
-    args = next((value for value in values if isinstance(value, list)), [])
-    kwargs = next((value for value in values if isinstance(value, dict)), {})
+    module = function["module"]
+    name = function["name"]
+    args, kwargs = _arguments_of(record)
+    # SCHEDULE would name a management command itself, without call_command.
+    words = [str(args[0])] if name == "call_command" and args else [module, name]
+    if any(_has_words(command, words) for command in commands):
+        return
     arguments = list(map(repr, args))
     if kwargs:
         arguments.append(f"**{kwargs!r}")
-    name = function["name"]
-    code = f"from {function['module']} import {name}; {name}({', '.join(arguments)})"
-    words = [str(args[0])] if name == "call_command" and args else [function["module"], name]
-    for command in commands:
-        if all(re.search(rf"\b{re.escape(word)}\b", command) for word in words):
-            return  # this command seems to run the job
     for when in times:
-        yield code, when
+        yield f"from {module} import {name}; {name}({', '.join(arguments)})", when
+
+
+def _arguments_of(record: list[Any] | dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional arguments and the keywords of a job. In a list, only their types show them."""
+    values = [record.get("args"), record.get("kwargs")] if isinstance(record, dict) else record
+    args = next((value for value in values if isinstance(value, list)), [])
+    kwargs = next((value for value in values if isinstance(value, dict)), {})
+    return args, kwargs
+
+
+def _has_words(command: str, words: list[str]) -> bool:
+    return all(re.search(rf"\b{re.escape(word)}\b", command) for word in words)
 
 
 def _as_command(code: str) -> str:
