@@ -11,6 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
+from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.common.site import Site, copy_database, local_databases, local_uploads
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -71,7 +72,7 @@ class LocalData:
         Visitors have chosen the names and the contents. So unlike `LocalDirectories`, this skips no file for its name,
         and copies a SQLite file byte for byte.
         """
-        skipped = self.directories.private - {root}
+        skipped = set(self.directories.private)
         if not release.shares_uploads:
             # The files of other storages must not reach the database.
             skipped |= {root / prefix for prefix in release.not_uploads}
@@ -137,11 +138,11 @@ class LocalDirectories:
 def _walk(path: Path, is_skipped: Callable[[Path], bool], above: Collection[Path] = ()) -> Iterator[Path]:
     """Yield the directories and the files to copy. Follow links, except those that lead upwards or nowhere."""
     try:
-        if not (path.is_dir() or path.is_file()) or is_skipped(path):
+        if not exists(path) or is_skipped(path):
             return
         if path.is_file():
             yield path
-        elif not any(parent.is_relative_to(path.resolve()) for parent in above):
+        elif path.is_dir() and not any(parent.is_relative_to(path.resolve()) for parent in above):
             yield path
             for child in sorted(path.iterdir()):
                 yield from _walk(child, is_skipped, [*above, path.resolve()])
