@@ -292,6 +292,7 @@ class Cluster:
         candidates = [node for node in map(self._node, voters) if node["candidate"]]
         has_standby = len(candidates) < 2 or self.status["alone_since"] is None
         replicas = [node for node in candidates if node["role"] == "replica"]
+        # "in_sync" is None if it is unknown, and "lag" is None if the replica is not connected.
         return has_standby and all(node["in_sync"] is not False and node["lag"] is not None for node in replicas)
 
     @property

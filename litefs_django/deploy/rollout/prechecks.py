@@ -109,13 +109,14 @@ class Clearance:
             self._check_times(self.builder.site.schedule if self.builder else {})
 
     def _check_site(self, requirements: Requirements | None, *, is_new_site: bool) -> None:
+        # After a failed connection, a machine may be neither absent nor have facts.
         have_all_answered = not self._cluster.absent and all(node.facts.os for node in self._cluster.machines)
         is_first = self.deployed is None and (is_new_site or have_all_answered)
-        # Machines that do not answer may have the variables that this computer lacks.
-        if is_first or self.deployed is not None or not self._loaded.stand_ins:
-            self.builder = self._review_release(
-                requirements, self._environment(self.deployed), is_first_deploy=is_first
-            )
+        if self._loaded.stand_ins and self.deployed is None and not is_first:
+            # The machines that do not answer may have the variables that this computer lacks.
+            return
+        environment = self._environment(self.deployed)
+        self.builder = self._review_release(requirements, environment, is_first_deploy=is_first)
 
     def report(self, *, shows_all: bool) -> None:
         """Print the warnings. Unless `shows_all`, only count those that the deployed release had, too."""

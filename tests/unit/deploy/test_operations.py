@@ -24,6 +24,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
+from litefs_django.deploy.packing.requirements import PythonOrigin, PythonReason, Requirements
 from litefs_django.deploy.rollout import deploying
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.history import History
@@ -258,6 +259,23 @@ def test_only_abandon_lost_without_a_primary_drops_members(
     cluster = deployed(voters=4, primary=primary)
     cluster.is_abandoning = True
     assert check_machines(cluster, monkeypatch).startswith("web4 is a member") == bool(primary)
+
+
+@pytest.mark.parametrize(
+    ("origin", "advice"),
+    [
+        (PythonOrigin.OWN_PACKAGE, "on it."),
+        (PythonOrigin.PYPROJECT, 'on it, or write ">=3.9" there and update the lock file.'),
+        (PythonOrigin.DEPENDENCY, "on it, or require an older version."),
+    ],
+)
+def test_the_advice_for_an_old_python(deployed: MakeCluster, origin: PythonOrigin, advice: str) -> None:
+    cluster = deployed(1)
+    cluster.machines[0].facts = Facts(python="3.9.2")
+    requirements = Requirements(Path(), "", [], (3, 12), PythonReason(origin, "it"))
+    with pytest.raises(DeployError, match=r"has Python 3\.9\.2, but it needs 3\.12") as caught:
+        preflight._check_python(cluster, requirements)
+    assert str(caught.value).endswith(advice)
 
 
 def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:
