@@ -347,7 +347,7 @@ def test_every_id_is_documented() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "litefs_django/deploy").rglob("*.py"))
     page = (ROOT / "docs/reference/deploy_checks.md").read_text().partition("\n## Retired")[0]
     assert re.findall(r"^- `litefs_django\.(\w+)`", page, re.MULTILINE) == sorted(
-        set(re.findall(r'"([EW]1\d\d)"', sources))
+        set(re.findall(r'"(?:litefs_django\.)?([EW]1\d\d)"', sources))
     )
 
 
