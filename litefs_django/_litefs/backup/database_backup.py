@@ -39,6 +39,8 @@ class DatabaseBackup:
     - `base`: the TXID of the snapshot from which `last` can be restored; 0 if there is none
     - `skipped`: up to this TXID, a missing transaction may have been left out on purpose
 
+    The job's steps change `last` and `skipped`. The maintenance runs in another thread, and changes `base`.
+
     All methods raise BackupError if the storage fails, and OSError if LiteFS's files cannot be read. They can then be
     called again, except after a Conflict.
     """
@@ -54,8 +56,8 @@ class DatabaseBackup:
         self.checksums = ChecksumWatch(ltx)
         self.reader = BatchReader(ltx, last, floor, self._find_break)
         self.record = record
-        self._uploads: deque[_Upload] = deque()
-        self._has_failed = False
+        self._uploads: deque[_Upload] = deque()  # the batches after `last`, in order
+        self._has_failed = False  # True if the last attempt to upload had an error
 
     @property
     def last_txid(self) -> int:
@@ -64,6 +66,10 @@ class DatabaseBackup:
     @property
     def needs_snapshot(self) -> bool:
         return not self.base or self.base < self.skipped
+
+    def request_snapshot(self) -> None:
+        """Record that the last snapshot no longer leads to `last`. The maintenance then stores a new one."""
+        self.base = 0
 
     def store_new(self, current: int | None = None) -> bool:
         """Store the next transactions. Return False if there may be more.
@@ -141,7 +147,9 @@ class DatabaseBackup:
             return False
         try:
             header = read_header(self.ltx / file_name(first))
-            reader = BatchReader(self.ltx, replace(header, last=first - 1, after=header.before), floor)
+            # LiteFS may have deleted the transaction before. The reader needs only its TXID and its checksum.
+            previous = replace(header, last=first - 1, after=header.before)
+            reader = BatchReader(self.ltx, previous, floor)
             while batch := reader.read(None, until=last):
                 if batch.pages is None:
                     return False

@@ -14,6 +14,8 @@ from litefs_django._litefs.backup.restore import PATIENCE
 from litefs_django._litefs.backup.store import BackupStore, database_url, in_parallel
 from litefs_django._litefs.config.validators import database_name_problem
 
+_DELETED = "it was deleted"
+
 
 def find_added(url: str, configured: Collection[str]) -> list[str]:
     """Return the file names of the other databases of the site that has these in its settings. Raise BackupError."""
@@ -27,11 +29,13 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
         site = catalog.mark.site
         if site is None:  # format 3 and older have no added databases
             return False
-        return not set(site).isdisjoint(configured) or not (site or configured)
+        if not site and not configured:  # a site that has only added databases
+            return True
+        return not set(site).isdisjoint(configured)
 
     base = BackupStore(url, mkdir=False, patience=PATIENCE)
     names = base.storage.directories("")
-    if base.is_directory:
+    if base.is_directory:  # its names stay quoted as in the URL, so any other name is not ours
         names = [unquote(name) for name in names if name.isascii() and quote(unquote(name)) == name]
     return [name for name, is_own in zip(names, in_parallel(is_added, names), strict=True) if is_own]
 
@@ -42,24 +46,37 @@ def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
     `keep` is BACKUP_KEEP in seconds.
     """
     try:
-        chosen = plan(catalog, at)
+        pages = plan(catalog, at).end.size
     except NotInBackup as error:
-        if not catalog.all_snapshots:
-            if catalog.mark is not None and catalog.mark.proved_at is not None:
-                raise  # it has had one
-            return "its backup has no snapshot"
-        time = math.inf if at is None else at * SECOND
-        first = catalog.header(catalog.all_snapshots[0]).time
-        if first > time:
-            if any(history.end and first <= history.end.until - keep * SECOND for history in catalog.histories):
-                raise  # earlier ones may have expired
-            return "its backup begins after that time"
-        if error.before is None:
+        reason = _prove_absence(catalog, math.inf if at is None else at * SECOND, keep, error.before)
+        if reason is None:
             raise
-        # The owner confirms a deletion only once an hour.
-        chosen = plan(catalog, error.before)
-        if chosen.end.size or not chosen.is_newest:
-            raise
-        if any(history.number > chosen.history.number and history.since <= time for history in catalog.histories):
-            raise  # it may have existed again
-    return {0: "it was deleted", 1: "it had no tables"}.get(chosen.end.size, "")
+        return reason
+    if pages == 0:
+        return _DELETED
+    if pages == 1:  # only the page of the schema
+        return "it had no tables"
+    return ""
+
+
+def _prove_absence(catalog: Catalog, time: float, keep: float, nearest: float | None) -> str | None:
+    """Return why the database cannot have had data at a time that the backup lacks; None if it may have had some.
+
+    `nearest` is the last Unix time before that which can be restored.
+    """
+    if not catalog.all_snapshots:
+        has_had_snapshot = catalog.mark is not None and catalog.mark.proved_at is not None
+        return None if has_had_snapshot else "its backup has no snapshot"
+    first = catalog.header(catalog.all_snapshots[0]).time
+    if first > time:
+        ends = [history.end.until for history in catalog.histories if history.end]
+        earlier_may_have_expired = any(first <= end - keep * SECOND for end in ends)
+        return None if earlier_may_have_expired else "its backup begins after that time"
+    if nearest is None:
+        return None
+    # The owner confirms a deletion only once an hour, so the backup of a deleted database can end before the time.
+    chosen = plan(catalog, nearest)
+    ends_with_deletion = chosen.is_newest and not chosen.end.size
+    later = [history for history in catalog.histories if history.number > chosen.history.number]
+    may_have_existed_again = any(history.since <= time for history in later)
+    return _DELETED if ends_with_deletion and not may_have_existed_again else None

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from functools import partial
 
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
@@ -18,6 +19,7 @@ from litefs_django._litefs.backup.errors import BackupError, Conflict, Refused, 
 from litefs_django._litefs.backup.litestream_format import SECOND
 from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.node_record import Memory, NodeRecord
+from litefs_django._litefs.backup.owner import Owner
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
@@ -42,23 +44,35 @@ _RIVAL = (
 )
 
 
+class Role(Enum):
+    """This node's role, as far as the backup can tell."""
+
+    PRIMARY = auto()
+    REPLICA = auto()  # also a node without any database
+    UNKNOWN = auto()  # LiteFS does not run, or is a primary without a valid lease
+
+
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """The parts of the process that all jobs use. `is_primary` returns None without LiteFS or a valid lease."""
+    """The parts of the process that all jobs use."""
 
     config: BackupConfig
     cluster: ClusterMemory
     status: StatusFile
     stop: threading.Event
-    is_primary: Callable[[], bool | None]
+    find_role: Callable[[], Role]
     update_cluster: Callable[[], None]
     jobs: dict[str, Job] = field(default_factory=dict)  # by database
 
 
 class Job:
-    """The backup of one database. Its steps run in `storing`, and its maintenance in `maintaining`.
+    """The backup of one database. The job of an added database takes over only after `leader` (DESIGN.md, rule 10).
 
-    The job of an added database takes over only after the job `leader` (DESIGN.md, rule 10).
+    Each second, `advance` may start a *step* in `storing`. A step takes over the backup if necessary, and stores the
+    new transactions. The maintenance runs beside it, in `maintaining`.
+
+    A job has no lock. While a step runs, only that step changes the job; otherwise only `advance` and `finish` do.
+    Other threads may find `_ownership` replaced at any time, so they read it once.
     """
 
     def __init__(self, name: str, shared: Shared, storing: Executor, maintaining: Executor, leader: Job | None) -> None:
@@ -69,158 +83,171 @@ class Job:
         self._storing = storing
         self._maintaining = maintaining
         self._leader = leader
-        self._status = BackupStatus()
-        self._logged: type | None = None  # the class of the last error
         self._url = database_url(shared.config.url, name)
         self._ltx = shared.config.data_path / "dbs" / name / "ltx"
         self._record = NodeRecord(shared.config.data_path, name, self._url)
-        self._superseded: Memory | None = None  # the record at the time when the mark was another node's
-        self._successor: Successor | None = None
-        self._backup: DatabaseBackup | None = None  # also after this node has lost the role
-        self._maintenance: _MaintenanceRuns | None = None  # only while this node is the owner
-        self._is_interrupted = False  # True if another node may have taken over
-        self._replica_at = time.time()  # the last Unix time at which this node was not the primary
-        self._primary_until = 0  # the last time at which this node is known to have been the primary
-        self._running: Future[None] | None = None
-        self._ended_at = 0.0  # time.monotonic() after the last step
-        self._pause = 0.0
+        self._report = _Report(name, shared.status)
 
-    def advance(self, second: int, *, is_primary: bool | None) -> Future[None] | None:
-        """Start and return a step if there is work. `is_primary` is the role in this Unix second."""
+        self._successor: Successor | None = None  # the first takeover creates it, because it needs the storage
+        self._ownership: _Ownership | None = None  # only while this node writes the backup
+        self._last_owner: Owner | None = None  # outlasts `_ownership`, so that `finish` can release the mark
+        self._is_interrupted = False  # True if another node may have taken over since the last step
+        self._replica_at = time.time()  # the last Unix time at which this node was not the primary
+        self._primary_until = 0  # the last Unix time, in ms, at which this node is known to have been the primary
+
+        self._running: Future[None] | None = None  # the current step
+        self._ended_at = 0.0  # time.monotonic() after the last step
+        self._pause = 0.0  # seconds from then to the next step
+
+        # The record at the time when the mark was another node's. Only `answer_claim` uses it, in its own thread.
+        self._superseded: Memory | None = None
+
+    def advance(self, second: int, role: Role) -> Future[None] | None:
+        """Start and return a step if there is work. `role` is that in this Unix second."""
         if self._running is not None and self._running.done():
             self._running.result()
             self._running = None
-        if self._running is None and not is_primary:
-            self._leave(is_replica=is_primary is False)
-        elif self._running is None and self._name not in self._config.databases and self._is_idle():
+        if self._running is not None:
+            self._start_maintenance()
+            return None
+        if role is not Role.PRIMARY:
+            self._leave(role)
+            return None
+        # Hundreds of added databases share a few threads, so an idle one does without a step.
+        is_added = self._name not in self._config.databases
+        if is_added and self._is_idle():
             self._primary_until = second * SECOND - 1
-            self._set(replace(self._status, complete_at=second), None)
-        else:
-            maintenance = self._maintenance
-            if maintenance is not None:
-                maintenance.start()
-            if self._running is None and time.monotonic() >= self._ended_at + self._pause:
-                self._running = self._storing.submit(self._step)
-                return self._running
-        return None
-
-    def _is_idle(self) -> bool:
-        """Return True if a step would change nothing. This needs one system call, and no request."""
-        backup = self._backup
-        status = self._status
-        if backup is None or self._maintenance is None or self._maintenance.has_failed or self._is_interrupted:
-            return False
-        mark = backup.owner.mark
-        last = backup.last
-        is_deleted = not last.size
-        is_due = time.monotonic() > self._ended_at + _DELETED_INTERVAL if is_deleted else backup.owner.is_heartbeat_due
-        if is_due or status.error or backup.needs_snapshot or mark.end is None:
-            return False
-        is_recorded = (mark.nodes, mark.proved_at) == (self._cluster.nodes, status.proved_at)
-        if is_recorded and mark.end.last == status.stored == last.last:
-            with suppress(OSError):  # the step reports it
-                return not exists(self._ltx / file_name(last.last + 1))
-        return False
-
-    def _step(self) -> None:
-        try:
-            while not self._shared.stop.is_set() and not self._update():
-                pass
-            self._pause = 0.0
-        except BaseException as error:  # even a bug, or a panic of obstore, must not end the backup
-            self._pause = min(2 * self._pause + 1, _MAX_PAUSE) if self._status.error else 0.0
-            self._report(error)
-        self._ended_at = time.monotonic()
-
-    def _report(self, error: BaseException) -> None:
-        # After an error of the storage, the same objects continue, and so does a running snapshot.
-        if isinstance(error, Conflict) or not isinstance(error, BackupError):
-            self._close()
-        if not isinstance(error, LiteFSError | OSError):
-            logger.error("backup of %s: internal error", self._name, exc_info=error)
-        self._set(replace(self._status, needs_decision=isinstance(error, Refused)), error)
-
-    def _set(self, status: BackupStatus, error: BaseException | None) -> None:
-        """Publish the status with this error. Log the error once, as long as it is of the same class."""
-        text = ""
-        if error is not None:
-            text = str(error) or repr(error)
-            if type(error) is not self._logged:
-                level = logging.WARNING if isinstance(error, Conflict | Waiting) else logging.ERROR
-                logger.log(level, "backup of %s: %s", self._name, text)
-        self._status = replace(status, error=text)
-        self._logged = type(error)
-        self._shared.status.set(self._name, self._status)
-
-    def _close(self) -> None:
-        if self._backup is not None:
-            self._backup.owner.stop()
-        self._maintenance = None
-
-    def _leave(self, *, is_replica: bool) -> None:
-        """Record that this node has nothing to store now."""
-        self._replica_at = time.time()
-        self._is_interrupted = True
-        if self._successor is not None:
-            self._successor.safeguards.interrupt()
-        if is_replica:
-            self._close()
-            if self._cluster.followed:  # the primary decides now, and this node has its transactions
-                self._record.remember(refusal="")
-            self._status = BackupStatus()
-            self._logged = None
-            self._shared.status.set_replica(self._name)
+            self._report.publish(replace(self._report.status, complete_at=second), error=None)
+            return None
+        self._start_maintenance()
+        if time.monotonic() >= self._ended_at + self._pause:
+            self._running = self._storing.submit(self._step)
+        return self._running
 
     def answer_claim(self, primary_id: Callable[[], str | None]) -> None:
         """Call this on a replica. It uses the storage only until another node has taken over. Raise BackupError."""
         memory = self._record.memory
         if (memory.token or memory.next_token) and memory != self._superseded:
             store = BackupStore(self._url, mkdir=False)
-            if not answer_claim(store, memory, primary_id):
+            is_own_mark = answer_claim(store, memory, primary_id)
+            if not is_own_mark:
                 self._superseded = memory
 
     def finish(self) -> None:
         """Store what is left. LiteFS's files still exist after it has stopped. Raise LiteFSError or OSError."""
         if self._running is not None:
             self._running.result()
-        backup = self._backup
-        maintenance = self._maintenance
-        if backup is None:
-            return
-        if maintenance is not None:
-            # If no other node can become the primary, no transaction follows in this second.
-            until = (int(time.time()) + 1) * SECOND - 1 if self._config.others == {} else self._primary_until
-            backup.finish(until)
-            self._close()
-            wait([maintenance.last], _ABORT_TIME)
-        backup.owner.release()
+        ownership = self._ownership
+        if ownership is not None:
+            until = self._primary_until
+            if not self._config.others:
+                # No other node can become the primary, so no transaction follows in this second.
+                until = (int(time.time()) + 1) * SECOND - 1
+            ownership.backup.finish(until)
+            self._end_ownership()
+            wait([ownership.last_run], _ABORT_TIME)
+        if self._last_owner is not None:
+            self._last_owner.release()
 
-    def _update(self) -> bool:
-        """Store new transactions. Return False if there are more."""
-        began = int(time.time())
-        is_primary = self._shared.is_primary()
-        if not is_primary or (self._maintenance is None and not LtxFiles(self._ltx).last):
-            self._leave(is_replica=is_primary is not None)
+    def _start_maintenance(self) -> None:
+        ownership = self._ownership
+        if ownership is not None:
+            ownership.start_maintenance()
+
+    def _is_idle(self) -> bool:
+        """Return True if a step would change nothing. This needs one system call, and no request."""
+        if self._ownership is None or self._ownership.has_failed or self._is_interrupted:
+            return False
+        backup = self._ownership.backup
+        status = self._report.status
+        mark = backup.owner.mark
+        if self._is_heartbeat_due(backup) or status.error or backup.needs_snapshot or mark.end is None:
+            return False
+        is_recorded = (mark.nodes, mark.proved_at) == (self._cluster.nodes, status.proved_at)
+        if is_recorded and mark.end.last == status.stored == backup.last_txid:
+            with suppress(OSError):  # the step reports it
+                return not exists(self._ltx / file_name(backup.last_txid + 1))
+        return False
+
+    def _is_heartbeat_due(self, backup: DatabaseBackup) -> bool:
+        is_deleted = not backup.last.size
+        if is_deleted:
+            return time.monotonic() > self._ended_at + _DELETED_INTERVAL
+        return backup.owner.is_heartbeat_due
+
+    def _leave(self, role: Role) -> None:
+        """Record that this node has nothing to store now.
+
+        With an unknown role, it stays the owner: if the node is stopping, `finish` has to store its last transactions.
+        """
+        self._replica_at = time.time()
+        self._is_interrupted = True
+        if self._successor is not None:
+            self._successor.safeguards.interrupt()
+        if role is Role.REPLICA:
+            self._end_ownership()
+            if self._cluster.followed:  # the primary decides now, and this node has its transactions
+                self._record.remember(refusal="")
+            self._report.publish_replica()
+
+    def _end_ownership(self) -> None:
+        if self._ownership is not None:
+            self._ownership.backup.owner.stop()
+        self._ownership = None
+
+    # A step.
+
+    def _step(self) -> None:
+        try:
+            is_complete = False
+            while not is_complete and not self._shared.stop.is_set():
+                is_complete = self._store()
+            self._pause = 0.0
+        except BaseException as error:  # even a bug, or a panic of obstore, must not end the backup
+            has_failed_before = bool(self._report.status.error)
+            self._pause = min(2 * self._pause + 1, _MAX_PAUSE) if has_failed_before else 0.0
+            self._handle_error(error)
+        self._ended_at = time.monotonic()
+
+    def _handle_error(self, error: BaseException) -> None:
+        # After an error of the storage, the same objects continue, and so does a running snapshot.
+        if isinstance(error, Conflict) or not isinstance(error, BackupError):
+            self._end_ownership()
+        if not isinstance(error, LiteFSError | OSError):
+            logger.error("backup of %s: internal error", self._name, exc_info=error)
+        self._report.publish(replace(self._report.status, needs_decision=isinstance(error, Refused)), error)
+
+    def _store(self) -> bool:
+        """Store new transactions, after a takeover if that is necessary. Return False if there are more."""
+        second = int(time.time())
+        role = self._shared.find_role()
+        if role is Role.PRIMARY and self._ownership is None and not LtxFiles(self._ltx).last:
+            role = Role.REPLICA  # a database without transactions has nothing to store either
+        if role is not Role.PRIMARY:
+            self._leave(role)
             return True
         if self._is_interrupted:
             self._is_interrupted = False
-            self._close()
-        self._primary_until = began * SECOND - 1
-        self._wait_for_files(began)
-        if self._backup is None or self._maintenance is None:
-            self._backup, self._maintenance = self._take_over()
-        backup = self._backup
+            self._end_ownership()
+        self._primary_until = second * SECOND - 1
+        if self._ownership is None:
+            self._ownership = self._take_over()
+        else:
+            self._wait_for_files(second)
+        backup = self._ownership.backup
         owner = backup.owner
-        is_complete = backup.store_new(began)
+        is_complete = backup.store_new(second)
         if self._cluster.nodes != owner.mark.nodes:
             owner.update(nodes=self._cluster.nodes)
-        error = self._maintenance.error()
+
+        error = self._ownership.maintenance_error()
         if owner.rival is not None:
             error = Refused(_RIVAL.format(node=owner.rival, url=backup.url))
-        status = replace(self._status, needs_decision=owner.rival is not None, unfinished_at=owner.mark.unfinished_at)
+        status = self._report.status
+        status = replace(status, needs_decision=owner.rival is not None, unfinished_at=owner.mark.unfinished_at)
         if is_complete and not backup.needs_snapshot:
-            status = replace(status, complete_at=began, stored=backup.last_txid, proved_at=owner.mark.proved_at)
-        self._set(status, error)
+            status = replace(status, complete_at=second, stored=backup.last_txid, proved_at=owner.mark.proved_at)
+        self._report.publish(status, error)
         return is_complete
 
     def _wait_for_files(self, second: int) -> None:
@@ -229,15 +256,15 @@ class Job:
         if files is None or files is self:
             return
         deadline = time.monotonic() + _MAX_WAIT_FOR_FILES
-        while self._maintenance is not None and time.monotonic() < deadline:
-            is_storing = files._maintenance is not None and not files._status.error
-            if not is_storing or (files._status.complete_at or 0) >= second or self._shared.stop.wait(_FILES_PAUSE):
+        while time.monotonic() < deadline and files.is_still_storing(second):
+            is_stopping = self._shared.stop.wait(_FILES_PAUSE)
+            if is_stopping:
                 return
 
-    def _take_over(self) -> tuple[DatabaseBackup, _MaintenanceRuns]:
+    def _take_over(self) -> _Ownership:
         config = self._config
-        if self._leader is not None and (self._leader._may_be_copy or not self._record.has_written):
-            self._leader._check_owner()  # DESIGN.md, rule 10
+        if self._leader is not None and (self._leader.may_be_copy or not self._record.has_written):
+            self._leader.check_owner()  # DESIGN.md, rule 10
         if self._successor is None:
             store = BackupStore(self._url, mkdir=not self._record.has_written)
             self._successor = Successor(store, self._ltx, self._cluster, self._record)
@@ -248,41 +275,83 @@ class Job:
             self._cluster.ended |= self._successor.safeguards.silent_owners
         logger.info("backup of %s: storing transactions in %s", self._name, config.url)
         snapshot = partial(take_snapshot, config.litefs_url, self._name, self._ltx, config.data_path)
-        return backup, _MaintenanceRuns(Maintenance(backup, config.keep, snapshot), self._maintaining)
+        ownership = _Ownership(backup, Maintenance(backup, config.keep, snapshot), self._maintaining)
+        self._last_owner = backup.owner
+        return ownership
+
+    # For the steps of other jobs, which run in other threads.
+
+    def is_still_storing(self, second: int) -> bool:
+        """Return True if this backup works, but lacks transactions from before this Unix second."""
+        status = self._report.status
+        return self._ownership is not None and not status.error and (status.complete_at or 0) < second
 
     @property
-    def _may_be_copy(self) -> bool:
+    def may_be_copy(self) -> bool:
         """True if another primary writes this backup, or if that is not known yet."""
-        return bool(self._record.memory.refusal) or self._logged is Waiting
+        return bool(self._record.memory.refusal) or self._report.is_waiting
 
-    def _check_owner(self) -> None:
+    def check_owner(self) -> None:
         """Raise BackupError unless this node writes the backup, or the site does not use this database."""
-        if self._backup is not None and self._maintenance is not None:
-            self._backup.owner.check()
+        ownership = self._ownership
+        if ownership is not None:
+            ownership.backup.owner.check()
         elif exists(self._ltx) or self._record.permit():
             raise Waiting(f"waiting until this node writes the backup of {self._name}")
 
 
-class _MaintenanceRuns:
-    """Runs the maintenance of one owner, never twice at once. A run raises only Conflict."""
+class _Report:
+    """A job's entry in the status file. Of several errors of one class in a row, only the first is logged."""
 
-    def __init__(self, maintenance: Maintenance, executor: Executor) -> None:
+    def __init__(self, name: str, file: StatusFile) -> None:
+        self.status = BackupStatus()
+        self._name = name
+        self._file = file
+        self._error_class: type[BaseException] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._error_class is Waiting
+
+    def publish(self, status: BackupStatus, error: BaseException | None) -> None:
+        text = ""
+        if error is not None:
+            text = str(error) or repr(error)
+            if type(error) is not self._error_class:
+                level = logging.WARNING if isinstance(error, Conflict | Waiting) else logging.ERROR
+                logger.log(level, "backup of %s: %s", self._name, text)
+        self.status = replace(status, error=text)
+        self._error_class = None if error is None else type(error)
+        self._file.set(self._name, self.status)
+
+    def publish_replica(self) -> None:
+        self.status = BackupStatus()
+        self._error_class = None
+        self._file.set_replica(self._name)
+
+
+class _Ownership:
+    """The backup since a takeover, and the runs of its maintenance. The first run starts at once."""
+
+    def __init__(self, backup: DatabaseBackup, maintenance: Maintenance, executor: Executor) -> None:
+        self.backup = backup
         self._maintenance = maintenance
         self._executor = executor
-        self.last = executor.submit(maintenance.run)
+        self.last_run = executor.submit(maintenance.run)
 
-    def start(self) -> None:
-        if self.last.done() and not self.last.exception():
-            self.last = self._executor.submit(self._maintenance.run)
+    def start_maintenance(self) -> None:
+        """Start a run, unless one is running. A run that has raised Conflict stays the last, so a step finds it."""
+        if self.last_run.done() and not self.last_run.exception():
+            self.last_run = self._executor.submit(self._maintenance.run)
 
     @property
     def has_failed(self) -> bool:
-        return bool(self._maintenance.error or (self.last.done() and self.last.exception()))
+        return bool(self._maintenance.error or (self.last_run.done() and self.last_run.exception()))
 
-    def error(self) -> BackupError | None:
+    def maintenance_error(self) -> BackupError | None:
         """Return the current error. Raise Conflict if the backup has to be taken over again."""
-        last = self.last
-        if last.done():
-            last.result()
+        last_run = self.last_run  # `advance` can replace it during a step
+        if last_run.done():
+            last_run.result()
         text = self._maintenance.error
         return BackupError(text) if text else None

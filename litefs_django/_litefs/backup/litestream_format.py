@@ -99,11 +99,11 @@ def encode(header: StoredHeader, pages: Iterable[Page]) -> Iterator[bytes]:
         header.first,
         header.last,
         header.time,
-        0,
-        1 if is_chained else 0,
-        0,
-        header.before.to_bytes(8) if is_chained else bytes(8),
-        header.after,
+        0,  # Litestream's checksum before the first transaction
+        1 if is_chained else 0,  # WAL offset
+        0,  # WAL size
+        header.before.to_bytes(8) if is_chained else bytes(8),  # salts
+        header.after,  # node id
     )
     content = _with_crc(content[:_EXTENSION_AT] + _EXTENSION.pack(header.begin, header.term, header.ends_second))
     yield content
@@ -179,6 +179,7 @@ def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> It
         raise FormatError("it is incomplete") from error
     except lz4.block.LZ4BlockError as error:
         raise FormatError("a page cannot be decompressed") from error
+    # The checksum covers all that is left, except for the last eight bytes, which contain it.
     rest = content[at:]
     for chunk in chunks:  # in a damaged file, this can be most of it
         checksum = crc(rest[:-8], checksum)
@@ -191,6 +192,7 @@ def merge(files: Sequence[tuple[Header, Iterable[Page]]]) -> Iterator[Page]:
     """Merge the pages of consecutive files, oldest first."""
     # A database that shrinks loses its last pages, also if it grows again.
     sizes = list(accumulate((header.size for header, _ in reversed(files)), min))
+    # The newest file has the rank 0, so its version of a page sorts first, and the others are skipped.
     ranked = [_ranked(pages, rank, sizes[rank]) for rank, (_, pages) in enumerate(reversed(files))]
     previous = 0
     for number, _, page in merge_sorted(*ranked):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, pairwise
+from itertools import chain, zip_longest
+from typing import NamedTuple
 
 from litefs_django._litefs.backup.catalog import Catalog, History
 from litefs_django._litefs.backup.errors import DamagedBackup
@@ -41,21 +42,23 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
     if not snapshots:
         return None
     top = snapshots[0]  # the last file that the chain has reached
-    newest = 0
+    newest = 0  # the last TXID of any file, also beyond a break in the chain
     size = top.size if _is_own(top, history) else 0
     gaps = []
-    for after, until, files in _days(catalog, history, snapshots):
-        beginning = {file.first: file for file in sorted(files, key=lambda file: -file.level)}
-        for file in sorted(files, key=lambda file: (file.last, file.level)):
-            if not after < file.last <= until:
-                continue
+    for section in _sections(catalog, history, snapshots):
+        # Of the files that begin with the same TXID, that of the lowest level wins.
+        by_first = {file.first: file for file in sorted(section.listed, key=lambda file: -file.level)}
+        # Level 0 goes first. So a higher level continues the chain only where level 0 lacks a file.
+        for file in sorted(section.files, key=lambda file: (file.last, file.level)):
             newest = file.last
             if _is_own(file, history):
                 size += file.size
-            if file.first <= top.last + 1 <= file.last:
-                if file.level:  # level 0 does not reach this file
-                    gaps += _gap(catalog, top, beginning.get(top.last + 1), file)
-                top = file
+            continues_chain = file.first <= top.last + 1 <= file.last
+            if not continues_chain:
+                continue
+            if file.level > 0:
+                gaps += _gap(catalog, top, by_first.get(top.last + 1), file)
+            top = file
     end = catalog.header(top)
     last = end.time
     if history.end and history.end.last == end.last:
@@ -77,6 +80,7 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
 def _snapshots(catalog: Catalog, history: History) -> list[StoredFile]:
     """Return the snapshots from which the history's own moments are restored."""
     snapshots = catalog.files(history, SNAPSHOTS)
+    # The moments before its first own snapshot need the last one of its parent.
     inherited = sum(not _is_own(file, history) for file in snapshots)
     return snapshots[max(0, inherited - 1) :]
 
@@ -85,15 +89,22 @@ def _is_own(file: StoredFile, history: History) -> bool:
     return file.history == history.number and file.path.startswith(history.directory)
 
 
-def _days(
-    catalog: Catalog, history: History, snapshots: Sequence[StoredFile]
-) -> Iterator[tuple[int, float, list[StoredFile]]]:
-    """Yield the TXIDs of a snapshot and the next one, and the files between them. All files can be millions."""
-    for snapshot, following in pairwise([*snapshots, None]):
-        assert snapshot is not None
-        until = following and following.last
-        files = [file for level in (0, *MERGED) for file in catalog.files(history, level, snapshot.last, until)]
-        yield snapshot.last, until or float("inf"), [*files, *filter(None, [following])]
+class _Section(NamedTuple):
+    """The `files` that end after a snapshot, up to the next one. `listed` also has those that end beyond that."""
+
+    files: list[StoredFile]
+    listed: list[StoredFile]
+
+
+def _sections(catalog: Catalog, history: History, snapshots: Sequence[StoredFile]) -> Iterator[_Section]:
+    """List the files from one snapshot to the next, because all files together can be millions."""
+    for snapshot, following in zip_longest(snapshots, snapshots[1:]):
+        until = following.last if following else None
+        listed = [file for level in (0, *MERGED) for file in catalog.files(history, level, snapshot.last, until)]
+        if following:
+            listed.append(following)
+        files = [file for file in listed if file.last > snapshot.last and (until is None or file.last <= until)]
+        yield _Section(files, listed)
 
 
 def _gap(catalog: Catalog, before: StoredFile, next_: StoredFile | None, after: StoredFile) -> list[tuple[int, int]]:
@@ -117,10 +128,7 @@ def verify(catalog: Catalog, report: Callable[[str], None]) -> None:
 
     for history in (*catalog.histories, *catalog.lost()):
         snapshots = _snapshots(catalog, history)
-        days = (
-            [file for file in files if after < file.last <= until]
-            for after, until, files in _days(catalog, history, snapshots)
-        )
-        for files in chain([snapshots[:1]], days):
+        sections = (section.files for section in _sections(catalog, history, snapshots))
+        for files in chain([snapshots[:1]], sections):
             for file in in_parallel(check, [file for file in files if _is_own(file, history)]):
                 report(file.path)

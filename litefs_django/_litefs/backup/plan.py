@@ -43,6 +43,7 @@ def plan(catalog: Catalog, at: float | None = None, name: str | None = None) -> 
         found = _plan(catalog, history, time)
         if time is None or name is not None:
             return found
+        # The site may have run on transactions that it has lost since. They win if they reach at least as far.
         for lost in catalog.lost(after=time):
             with suppress(_NoSnapshot):
                 if lost.since <= time and _plan(catalog, lost, None).end.time >= found.end.time:
@@ -75,8 +76,11 @@ def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
     files = [snapshot, *chain.files]
     end = catalog.header(files[-1])
     damaged = catalog.damage_after(history, end.last)
+    # A gap separates the chain from further transactions before the time.
     is_cut_off = chain.last is not None and catalog.header(chain.last).last > end.last
-    is_newest = not (is_cut_off or damaged or chain.later or following or (history.end and history.end.last > end.last))
+    has_later_files = bool(is_cut_off or damaged or chain.later or following)
+    has_later_end = history.end is not None and history.end.last > end.last
+    is_newest = not has_later_files and not has_later_end
     if time is None:
         is_proved = is_newest
     else:
@@ -100,7 +104,7 @@ def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
 def _follow(catalog: Catalog, history: History, time: int | None) -> tuple[StoredFile, StoredFile | None, Chain]:
     """Return the last snapshot up to this time, the earliest one after it, and the files that continue the first."""
     following = None
-    limit = None
+    limit = None  # no file that begins after this TXID is needed, which shortens the listings
     for snapshot in reversed(catalog.files(history, SNAPSHOTS)):
         taken = catalog.header(snapshot).time
         if time is None or taken <= time:
@@ -115,7 +119,8 @@ def _follow(catalog: Catalog, history: History, time: int | None) -> tuple[Store
         raise _NoSnapshot(str(catalog.unusable[damaged[0]]))
     if not catalog.all_snapshots:
         raise _NoSnapshot(f"{url} contains no complete backup.")
-    if (following is not None and following == catalog.all_snapshots[0]) or not (following or history.since):
+    is_before_backup = following == catalog.all_snapshots[0] if following else not history.since
+    if is_before_backup:
         raise _NoSnapshot(f"The backup in {url} begins after this time.")
     raise _NoSnapshot(f"{url} lacks a snapshot from {'after its last gap' if time is None else 'before this time'}.")
 
@@ -126,10 +131,12 @@ def _proved_until(
     """Return the time until which the last transaction of `end` is known to have been the newest one."""
     for file in reversed(chain.later):  # level 0 first
         header = catalog.header(file)
-        if (header.first, header.before) != (end.last + 1, end.after) or not header.begin:
+        is_next = (header.first, header.before) == (end.last + 1, end.after)
+        if not is_next or not header.begin:
             continue
         if not header.term:
             catalog.store.verify(file)  # its header has no checksum
+        # The next transaction cannot be later than now, or than a snapshot that contains it.
         latest = clock.time() * SECOND
         if following is not None and following.last >= file.last:
             latest = min(latest, catalog.header(following).time)
@@ -146,18 +153,24 @@ def _with_nearest(
 ) -> NotInBackup:
     """Return the error with the nearest moments that can be restored; if `is_named`, only in this history."""
     histories = [history] if is_named else catalog.histories
+    index = histories.index(history)
     before = error.before
-    after = None
-    for earlier in reversed(histories[: histories.index(history)]):
+    for earlier in reversed(histories[:index]):
         if before is None:
-            try:
-                before = _plan(catalog, earlier, None).end.time / SECOND
-            except NotInBackup as other:
-                before = other.before
-    for later in histories[histories.index(history) :]:
+            before = _last_moment(catalog, earlier)
+    after = None
+    for later in histories[index:]:
         if after is None and time is not None:
             after = _first_moment(catalog, later, time)
     return NotInBackup(str(error), before, after)
+
+
+def _last_moment(catalog: Catalog, history: History) -> float | None:
+    """Return the last Unix time that can be restored in this history."""
+    try:
+        return _plan(catalog, history, None).end.time / SECOND
+    except NotInBackup as error:
+        return error.before
 
 
 def _first_moment(catalog: Catalog, history: History, time: int) -> float | None:

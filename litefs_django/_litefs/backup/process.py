@@ -15,7 +15,7 @@ from functools import partial
 
 from litefs_django._litefs.backup.bucket import endpoint_variable
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory, place_of
-from litefs_django._litefs.backup.job import Job, Shared
+from litefs_django._litefs.backup.job import Job, Role, Shared
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.status_file import StatusFile
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
@@ -84,6 +84,7 @@ def _exit_after_error(arguments: threading.ExceptHookArgs) -> None:
 
 
 def _own_threads() -> tuple[ThreadPoolExecutor, ThreadPoolExecutor]:
+    """Return the pools for the steps and for the maintenance of one database."""
     # The second thread of the maintenance is for a new owner, while the former one's run is ending.
     return ThreadPoolExecutor(1), ThreadPoolExecutor(2)
 
@@ -96,7 +97,7 @@ class _Jobs:
         self._mount = LiteFSMount(config.mount_path)
         self._node_file = NodeFile(config.run_path)
         self._status = StatusFile(config.run_path)
-        self._shared = Shared(config, cluster, self._status, stop, self._is_primary, partial(cluster.update, peers))
+        self._shared = Shared(config, cluster, self._status, stop, self._find_role, partial(cluster.update, peers))
         self._threads = ThreadPoolExecutor(_STORING_THREADS), ThreadPoolExecutor(_MAINTENANCE_THREADS)
         self._jobs = self._shared.jobs
         for name in config.databases:
@@ -108,8 +109,8 @@ class _Jobs:
             with suppress(OSError):  # LiteFS has not started yet, or the supervisor reports the disk
                 self._add_jobs()
             second = int(time.time())
-            is_primary = self._is_primary()
-            steps = [job.advance(second, is_primary=is_primary) for job in self._jobs.values()]
+            role = self._find_role()
+            steps = [job.advance(second, role) for job in self._jobs.values()]
             wait(filter(None, steps), _STEP_TIME)
             self._status.write()
         for finishing in [run_in_thread(job.finish) for job in self._jobs.values()]:
@@ -131,16 +132,23 @@ class _Jobs:
                 threads = _own_threads() if name == DIRECTORIES_DATABASE.name else self._threads
                 self._jobs[name] = Job(name, self._shared, *threads, self._leader)
 
-    def _is_primary(self) -> bool | None:
-        """Return None while LiteFS does not run, or without a valid lease; False without a database."""
-        # Looking for a missing file on the mount can deadlock LiteFS while its role changes.
-        directory = self._config.data_path / "dbs"
-        names = list(self._jobs)
-        existing = (name for file in ("database", "ltx") for name in names if os.path.exists(directory / name / file))
-        name = next(existing, None)
+    def _find_role(self) -> Role:
+        name = self._find_existing_database()
         try:
             if name is None or not self._mount.is_primary(name):
-                return False
+                return Role.REPLICA
         except MountError:
-            return None
-        return True if not self._config.is_raft or self._node_file.has_valid_lease() else None
+            return Role.UNKNOWN
+        if self._config.is_raft and not self._node_file.has_valid_lease():
+            return Role.UNKNOWN
+        return Role.PRIMARY
+
+    def _find_existing_database(self) -> str | None:
+        """Search LiteFS's own files. Looking for a missing file on the mount can deadlock it while its role changes."""
+        directory = self._config.data_path / "dbs"
+        names = list(self._jobs)  # steps call this, too, while `run` adds jobs
+        for file in ("database", "ltx"):
+            for name in names:
+                if os.path.exists(directory / name / file):
+                    return name
+        return None

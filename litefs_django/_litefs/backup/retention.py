@@ -11,6 +11,7 @@ from litefs_django._litefs.backup.records import delete_starts
 from litefs_django._litefs.backup.store import LOST, MERGED, SNAPSHOTS, BackupStore, StoredFile
 
 _SHORTCUTS = (2, 3)  # these levels only speed up the restore of the newest state
+_MAX_DELETED = 2  # snapshots at once, so that a clock that is far ahead does not delete everything
 
 
 def delete_shortcuts(store: BackupStore) -> None:
@@ -27,11 +28,11 @@ def delete_expired(store: BackupStore, keep: float) -> None:
     """
     catalog = Catalog(store)
     limit = time.time() - keep
-    # Not more than two at once, so that a clock that is far ahead does not delete everything.
-    old = catalog.avoiding_damage(partial(_snapshots_until, catalog, limit * SECOND))[:3]
+    old = catalog.avoiding_damage(partial(_snapshots_until, catalog, limit * SECOND))
     if not old:
         return
-    oldest = old[-1]
+    # The last snapshot before the limit stays, because the moments after it need it.
+    oldest = old[min(len(old) - 1, _MAX_DELETED)]
     store.delete(file for file in catalog.all_snapshots if _position(file) < _position(oldest))
     for history in catalog.histories:
         if history.number > oldest.history:

@@ -14,7 +14,7 @@ from litefs_django._litefs.backup import process
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.discovery import why_absent
 from litefs_django._litefs.backup.errors import NotInBackup, Waiting
-from litefs_django._litefs.backup.job import Job, Shared
+from litefs_django._litefs.backup.job import Job, Role, Shared
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.records import read_mark
@@ -84,11 +84,11 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exce
     NodeRecord(tmp_path, "acme", node.store.url).record_takeover("", node.disk.last)
     NodeRecord(tmp_path, "db", f"{url}/db").remember(refusal=refusal)
     config = config_for(tmp_path, url)
-    shared = Shared(config, node.cluster, StatusFile(tmp_path), threading.Event(), lambda: True, lambda: None)
+    shared = Shared(config, node.cluster, StatusFile(tmp_path), threading.Event(), lambda: Role.PRIMARY, lambda: None)
     with ThreadPoolExecutor(1) as maintaining, ThreadPoolExecutor(1) as storing:
         leader = Job("db", shared, storing, maintaining, None)
-        leader._set(leader._status, error)
-        Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), is_primary=True)
+        leader._report.publish(leader._report.status, error)
+        Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), Role.PRIMARY)
     mark = read_mark(node.store)
     assert mark is not None
     assert mark.term == term
