@@ -44,7 +44,7 @@ class _Outage:
 
 def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") -> Outcome:
     """Call a method of `Changes`. Raise its OSError, EROFS if nothing was saved, or EIO if that is unknown."""
-    call = f"{time.time_ns():020}-{secrets.token_hex(8)}"
+    call = f"{_as_id_prefix(time.time_ns())}-{secrets.token_hex(8)}"
     if not database.is_on_litefs():
         return _apply(call, directory, name, arguments, data)
     timeout = conf.get_settings().forwarding_timeout
@@ -96,20 +96,31 @@ def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
             changes = Changes(cursor, directory, data)
             _create_tables(changes)
-            # A repeated call writes, too. Its commit then confirms that of the first one.
-            sql = "INSERT INTO litefs_calls VALUES (%s, 1) ON CONFLICT (id) DO UPDATE SET attempts = attempts + 1"
-            changes.rows(sql, call)
-            if changes.rows("SELECT attempts FROM litefs_calls WHERE id = %s", call) == [(1,)]:
+            is_first_attempt = _record_attempt(changes, call) == 1
+            if is_first_attempt:
                 if data and database.is_on_litefs():
                     check_space(len(data))
                 getattr(changes, name)(*arguments)
-            changes.rows("DELETE FROM litefs_calls WHERE id < %s", f"{time.time_ns() - _KEEP_CALLS:020}")
+            changes.rows("DELETE FROM litefs_calls WHERE id < %s", _as_id_prefix(time.time_ns() - _KEEP_CALLS))
             seconds_until_sweep = changes.seconds_until_sweep()
         txid = 0
         if database.is_on_litefs():
             with suppress(MountError):  # LiteFS has stopped since, but the change is saved
                 txid = connection.database_file.last_txid()
     return Outcome(txid, seconds_until_sweep)
+
+
+def _as_id_prefix(nanoseconds: int) -> str:
+    """Return a time with a fixed width, so that the ids of calls sort by their age."""
+    return f"{nanoseconds:020}"
+
+
+def _record_attempt(changes: Changes, call: str) -> int:
+    """Return the number of this attempt. A repeated call writes, too: its commit then confirms that of the first."""
+    insert = "INSERT INTO litefs_calls (id, attempts) VALUES (%s, 1)"
+    changes.rows(f"{insert} ON CONFLICT (id) DO UPDATE SET attempts = attempts + 1", call)
+    ((attempts,),) = changes.rows("SELECT attempts FROM litefs_calls WHERE id = %s", call)
+    return int(attempts)
 
 
 def _create_tables(changes: Changes) -> None:

@@ -8,7 +8,7 @@ import stat
 import time
 from collections.abc import Sequence
 from itertools import starmap
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.directories.database import CHUNK_SIZE
@@ -18,6 +18,17 @@ from litefs_django.directories.tree import Entry, Tree, as_error, split
 KEEP_REPLACED = 60  # so that running reads can finish
 _KEEP_UNFINISHED = 3600
 _SWEPT_CHUNKS = 32  # in one transaction
+
+# The values of `replaces` in `Changes.store`, besides the id of a content. Nodes send them to each other.
+NO_FILE: Final = ""
+ANY_FILE: Final = None
+
+_ENTRIES = (
+    "litefs_entries (directory, parent, name, mode, size, modified, changed, content) "
+    "VALUES (%s, %s, %s, %s, %s, %s, %s, %s)"
+)
+_INSERT_CHUNK = "INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)"
+_INSERT_MARK = "INSERT OR IGNORE INTO litefs_marks (directory, mark) VALUES (%s, %s)"
 
 
 class NewFile(NamedTuple):
@@ -31,38 +42,40 @@ class NewFile(NamedTuple):
 
 
 class Changes(Tree):
-    """One transaction. Nodes call these methods by name, so their names and arguments stay the same in later versions.
+    """One transaction. Nodes call these methods by name, so their names and the order of their arguments must stay.
 
-    `data` is the part of a file that comes with the call.
+    `data` is the part of a file that comes with the call. A `content_id` is the random id of a file's chunks, as in
+    `Entry.content`. database.py describes the tables.
     """
 
     def __init__(self, cursor: Any, directory: str, data: bytes) -> None:
         super().__init__(cursor, directory)
         self.data = data
 
-    def add_part(self, content: str, offset: int) -> None:
+    def add_part(self, content_id: str, offset: int) -> None:
         """Add `data` to a content that no entry has yet."""
-        self._add_chunks(content, offset)
-        self._expire(content, _KEEP_UNFINISHED)
+        self._add_chunks(content_id, offset)
+        self._expire(content_id, _KEEP_UNFINISHED)
 
     def store(
-        self, path: str, content: str, size: int, mode: int, modified: int, replaces: str | None, mark: str = ""
+        self, path: str, content_id: str, size: int, mode: int, modified: int, replaces: str | None, mark: str = ""
     ) -> None:
         """Give `path` a content, which ends with `data`.
 
-        `replaces` is the content that the path must have until now: "" for no file, or None for any.
+        `replaces` is what the path must have until now: the id of a content, NO_FILE, or ANY_FILE for no condition.
         """
         old = self.find(path)
         if old is not None and old.is_directory:
             raise as_error(errno.EISDIR)
-        if replaces is not None and replaces != (old.content if old else ""):
-            raise as_error(errno.ESTALE if replaces else errno.EEXIST)
-        self._add_chunks(content, size - len(self.data))
+        current = old.content if old else NO_FILE
+        if replaces is not ANY_FILE and replaces != current:
+            raise as_error(errno.EEXIST if replaces == NO_FILE else errno.ESTALE)
+        self._add_chunks(content_id, size - len(self.data))
         # A failover without a standby, or a restore, can lose earlier parts.
-        if self.rows("SELECT total(length(data)) FROM litefs_chunks WHERE content = %s", content) != [(size,)]:
+        if self.rows("SELECT total(length(data)) FROM litefs_chunks WHERE content = %s", content_id) != [(size,)]:
             raise as_error(errno.EIO)
-        self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content)
-        self._put(path, Entry(mode, size, modified, time.time_ns(), content), old)
+        self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content_id)
+        self._put(path, Entry(mode, size, modified, time.time_ns(), content_id), old)
         if mark:
             self.add_marks([mark])
 
@@ -70,22 +83,27 @@ class Changes(Tree):
         """Create each `NewFile` and its parents. `data` has their contents, one after the other."""
         now = time.time_ns()
         data = memoryview(self.data)
-        entries, chunks, marks = [], [], []
+        parents = set()
+        entries = []
+        chunks = []
+        marks = []
         for file in starmap(NewFile, files):
-            content = secrets.token_hex(12)
-            entries.append((self.directory, *split(file.path), file.mode, file.size, file.modified, now, content))
+            content_id = secrets.token_hex(12)
+            parent, name = split(file.path)
+            parents.add(parent)
+            entries.append((self.directory, parent, name, file.mode, file.size, file.modified, now, content_id))
             for number, start in enumerate(range(0, file.size, CHUNK_SIZE)):
-                chunks.append((content, number, data[start : min(start + CHUNK_SIZE, file.size)]))
+                chunks.append((content_id, number, data[start : min(start + CHUNK_SIZE, file.size)]))
             marks.append((self.directory, file.mark))
             data = data[file.size :]
-        for parent in {parent for _, parent, *_ in entries}:
+        for parent in parents:
             self._make_directories(parent)
-            self._touch_parent(f"{parent}/")
-        self.cursor.executemany("INSERT OR IGNORE INTO litefs_entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s)", entries)
+            self._touch(parent)
+        self.cursor.executemany(f"INSERT OR IGNORE INTO {_ENTRIES}", entries)
         if self.cursor.rowcount != len(entries):
             raise as_error(errno.EEXIST)
-        self.cursor.executemany("INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)", chunks)
-        self.cursor.executemany("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", marks)
+        self.cursor.executemany(_INSERT_CHUNK, chunks)
+        self.cursor.executemany(_INSERT_MARK, marks)
 
     def _make_directories(self, path: str) -> None:
         if self.find(path) is None:
@@ -126,27 +144,27 @@ class Changes(Tree):
 
     def add_marks(self, marks: Sequence[str]) -> None:
         for mark in marks:
-            self.rows("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", self.directory, mark)
+            self.rows(_INSERT_MARK, self.directory, mark)
 
     def remove_marks(self, prefix: str) -> None:
         self.rows("DELETE FROM litefs_marks WHERE directory = %s AND mark LIKE %s", self.directory, f"{prefix}%")
 
-    def abandon(self, content: str) -> None:
+    def abandon(self, content_id: str) -> None:
         """Let the next sweep delete the parts of a file that could not be stored."""
-        self.rows("UPDATE litefs_unlinked SET expires = 0 WHERE content = %s", content)
+        self.rows("UPDATE litefs_unlinked SET expires = 0 WHERE content = %s", content_id)
 
     def sweep(self) -> None:
         """Delete some of the content that has expired."""
         left = _SWEPT_CHUNKS
         expired = self.rows("SELECT content FROM litefs_unlinked WHERE expires <= %s LIMIT %s", time.time(), left)
-        for (content,) in expired:
-            chunks = self.rows("SELECT id FROM litefs_chunks WHERE content = %s LIMIT %s", content, left)
+        for (content_id,) in expired:
+            chunks = self.rows("SELECT id FROM litefs_chunks WHERE content = %s LIMIT %s", content_id, left)
             for (chunk,) in chunks:
                 self.rows("DELETE FROM litefs_chunks WHERE id = %s", chunk)
             left -= len(chunks)
-            if not left:
+            if not left:  # this content may have more chunks, so its row stays for the next sweep
                 return
-            self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content)
+            self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content_id)
 
     def seconds_until_sweep(self) -> float | None:
         ((expires,),) = self.rows("SELECT min(expires) FROM litefs_unlinked")
@@ -164,13 +182,14 @@ class Changes(Tree):
         if is_directory and self.children(path, limit=1):
             raise as_error(errno.ENOTEMPTY)
 
-    def _add_chunks(self, content: str, offset: int) -> None:
+    def _add_chunks(self, content_id: str, offset: int) -> None:
         for start in range(0, len(self.data), CHUNK_SIZE):
-            sql = "INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)"
-            self.rows(sql, content, (offset + start) // CHUNK_SIZE, self.data[start : start + CHUNK_SIZE])
+            number = (offset + start) // CHUNK_SIZE
+            self.rows(_INSERT_CHUNK, content_id, number, self.data[start : start + CHUNK_SIZE])
 
-    def _expire(self, content: str, seconds: int) -> None:
-        self.rows("INSERT OR REPLACE INTO litefs_unlinked VALUES (%s, %s)", content, int(time.time()) + seconds)
+    def _expire(self, content_id: str, seconds: int) -> None:
+        sql = "INSERT OR REPLACE INTO litefs_unlinked (content, expires) VALUES (%s, %s)"
+        self.rows(sql, content_id, int(time.time()) + seconds)
 
     def _put(self, path: str, entry: Entry, replaced: Entry | None) -> None:
         self._touch_parent(path)
@@ -179,20 +198,23 @@ class Changes(Tree):
             self._expire(replaced.content, KEEP_REPLACED)
 
     def _write(self, path: str, entry: Entry) -> None:
-        sql = "INSERT OR REPLACE INTO litefs_entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s)"
-        self.rows(sql, self.directory, *split(path), *entry)
+        self.rows(f"INSERT OR REPLACE INTO {_ENTRIES}", self.directory, *split(path), *entry)
 
     def _delete(self, path: str, entry: Entry) -> None:
         sql = "DELETE FROM litefs_entries WHERE directory = %s AND parent = %s AND name = %s"
         self.rows(sql, self.directory, *split(path))
         if not entry.is_directory:
+            # A signed URL of this name may be known. The marker keeps a new upload from getting it (files/DESIGN.md).
             self.add_marks([marker(path.removeprefix("/"))])
 
     def _touch_parent(self, path: str) -> None:
-        """Update the times of the path's parent. Raise OSError if another node has removed it."""
         parent, _ = split(path)
-        entry = self._get(parent)
+        self._touch(parent)
+
+    def _touch(self, path: str) -> None:
+        """Update the times of a directory. Raise OSError if another node has removed it."""
+        entry = self._get(path)
         if not entry.is_directory:
             raise as_error(errno.ENOTDIR)
         now = time.time_ns()
-        self._write(parent, entry._replace(modified=now, changed=now))
+        self._write(path, entry._replace(modified=now, changed=now))

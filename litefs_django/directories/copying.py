@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import DELETED, marker
-from litefs_django.directories.changes import NewFile
+from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.store import PART_SIZE, Store
-from litefs_django.directories.tree import Entry, as_error, split
+from litefs_django.directories.tree import Entry, Tree, as_error, split
 
 # These errors are not caused by a single file.
 _OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
@@ -69,7 +69,7 @@ class _Batch:
         self._files: list[_SmallFile] = []
         self._size = 0
         self._max_size = store.part_size()
-        self._is_possible = True
+        self._is_possible = True  # False once the primary has turned out to lack `Changes.add_files`
 
     def add(self, name: str, path: str) -> bool:
         """Add a file, and save the batch if it is full. Return False if this is not an ordinary small file."""
@@ -180,19 +180,23 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         mark = _mark(name, digest)
-        # The file has been copied before, or the site has deleted its name.
-        if store.query(lambda tree: tree.has_mark(mark) or (tree.has_mark(marker(name)) and not tree.find(f"/{name}"))):
+        if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
             return
         entry = Entry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
-        with suppress(FileExistsError):
+        with suppress(FileExistsError):  # another node has just created it, so compare below
             if store.find(f"/{name}") is None:
-                put(store, name, file, entry, replaces="", mark=mark)
+                put(store, name, file, entry, replaces=NO_FILE, mark=mark)
                 brought.copied.append(name)
                 return
     if stored_digest(store, f"/{name}") == digest:
         store.change("add_marks", [mark])
     else:
         brought.conflicts.append(name)
+
+
+def _is_deleted(tree: Tree, name: str) -> bool:
+    """Return True if the site has deleted a file with this name, and has stored no new one."""
+    return tree.has_mark(marker(name)) and tree.find(f"/{name}") is None
 
 
 def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str | None, mark: str) -> None:

@@ -14,13 +14,14 @@ from typing import IO
 
 from litefs_django import conf
 from litefs_django.directories import calls
+from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error
 
 logger = logging.getLogger("litefs_django.directories")
 
 _APPEND_ATTEMPTS = 20
-_OUTDATED = "outdated"  # the id of no content
+_OUTDATED = "outdated"  # no content has this id, so as `replaces` it always causes a conflict
 _CONFLICTS = (errno.ESTALE, errno.EEXIST)
 _REASONS = {
     errno.ESTALE: "another node has changed or deleted it",
@@ -33,24 +34,29 @@ _REASONS = {
 class File:
     """One inode of Linux, which all its handles share. Only they change its content, never another node.
 
-    - `path` is where it is saved, also after another node has replaced it there; None once this node has removed it.
-    - `replaces` is the condition for the next `save`, as in `Changes.store`.
-    - `error` is the errno of all further changes, after one has failed. Reading still works.
+    The first change creates a temporary copy, which all handles then use. `save` stores it, unless another node has
+    changed the path in the meantime. After such a conflict, bytes that were only appended go behind the other node's
+    content. Any other change fails.
+
+    `lock` protects the content and the entries. `Inodes` changes `path` and `handles`, under its own lock.
     """
 
     def __init__(self, store: Store, number: int, path: str | None, entry: Entry) -> None:
         self.number = number
+        # The place where it is saved, also after another node has replaced it there. None once this node removed it.
         self.path = path
-        self.entry = entry
-        self.replaces = entry.content
-        self.is_changed = entry.content is None
-        self.error = 0
         self.handles = 0
         self.lock = threading.RLock()
+        self.entry = entry  # as this node shows it, with the unsaved changes
+        self.is_changed = entry.content is None  # since the last `save`; a new file begins like that
+        self.error = 0  # the errno of all further changes, after one has failed; reading still works
+        # The condition for the next `save`, as in `Changes.store`. `Namespace.create` chooses that of a new file.
+        self.replaces = entry.content
         self._store = store
         self._copy: IO[bytes] | None = None
         self._stored = entry  # the last version that the database has had
-        self._appended_at: int | None = entry.size  # None after any other kind of write
+        # The offset of the unsaved bytes, while all changes have been appends. None after any other change.
+        self._appended_at: int | None = entry.size
 
     @property
     def is_unsaved(self) -> bool:
@@ -58,7 +64,7 @@ class File:
 
     @property
     def needs_copy(self) -> bool:
-        """True if the database has never had this content."""
+        """True if the database has never had this content. After `_append_to_newest`, only the size shows that."""
         return self.is_changed or self.entry.size != self._stored.size
 
     @property
@@ -76,14 +82,15 @@ class File:
 
     def refresh(self, stored: Entry) -> None:
         """Take the mode and the times from the database, unless the file is being changed."""
-        if self.lock.acquire(blocking=False):  # the caller has the lock of the names
+        # The caller has the lock of `Inodes`, which comes after a file's own. Waiting here could deadlock.
+        if self.lock.acquire(blocking=False):
             if not self.needs_copy and self.has_content_of(stored):
                 self.entry = self._stored = stored
                 self.replaces = stored.content
             self.lock.release()
 
     def read(self, offset: int, size: int) -> bytes:
-        if self._copy is None:
+        if self._copy is None:  # stored content never changes, so this needs no lock
             return self._store.read(self.entry, offset, size)
         with self.lock:
             return os.pread(self._copy.fileno(), size, offset)
@@ -106,8 +113,8 @@ class File:
             self._appended_at = None
             if not size:
                 self._set_size(0)  # so that nothing is copied
-                if self.replaces:
-                    self.replaces = None  # the new content does not depend on the old one
+                if self.replaces != NO_FILE:
+                    self.replaces = ANY_FILE  # the new content does not depend on the old one
             os.ftruncate(self._prepare_copy(size), size)
             self._set_size(size)
 
@@ -122,6 +129,7 @@ class File:
                 if error.errno not in _CONFLICTS or self._appended_at is None:
                     raise
                 self._append_to_newest(self.path, self._appended_at)
+                # The copy lacks the other node's bytes, so it must never replace the stored file.
                 self.replaces = _OUTDATED
             self._appended_at = self.entry.size
             self.is_changed = False
@@ -133,25 +141,28 @@ class File:
             newest = self._store.find(path)
             if newest is not None and newest.content == entry.content:
                 entry = entry._replace(mode=newest.mode)
-        self.entry = self._stored = self._store.save(path, self._prepare_copy(0), entry, self.replaces)
-        self.replaces = self.entry.content
+        descriptor = self._prepare_copy(size=0)  # the copy does not grow
+        saved = self._store.save(path, descriptor, entry, self.replaces)
+        self.entry = self._stored = saved
+        self.replaces = saved.content
 
     def _append_to_newest(self, path: str, start: int) -> None:
         """Store the bytes from `start` on behind another node's content. This file keeps its own."""
-        for left in reversed(range(_APPEND_ATTEMPTS)):
+        for attempt in range(1, _APPEND_ATTEMPTS + 1):
             self._store.catch_up(path)
             newest = self._store.find(path)
             if newest is None or newest.is_directory:
                 raise as_error(errno.ESTALE)
             if start == self.entry.size:  # nothing was written, as by touch()
                 return
-            with closing(File(self._store, 0, path, newest)) as joined:
+            # Linux never sees this file, so it needs no inode number.
+            with closing(File(self._store, number=0, path=path, entry=newest)) as joined:
                 for offset in range(start, self.entry.size, PART_SIZE):
                     joined._write(self.read(offset, PART_SIZE), joined.entry.size)
                 try:
                     joined._store_copy(path)
                 except OSError as error:
-                    if error.errno not in _CONFLICTS or not left:
+                    if error.errno not in _CONFLICTS or attempt == _APPEND_ATTEMPTS:
                         raise
                 else:
                     return
@@ -179,7 +190,8 @@ class File:
 
     def take_copy(self) -> IO[bytes] | None:
         """Return the temporary copy, which the caller must close. Call this when no handle is left."""
-        copy, self._copy = self._copy, None
+        copy = self._copy
+        self._copy = None
         return copy
 
     def close(self) -> None:

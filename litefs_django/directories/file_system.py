@@ -214,7 +214,7 @@ class FileSystem:
         file = self._open(request, flags)
         with self._released_after_error(file):
             handle = self._handles.add(file, request.thread, flags)
-        return fuse.as_handle(handle.number, needs_flush=handle.process is not None)
+        return fuse.as_handle(handle.number, needs_flush=handle.may_change)
 
     def _open(self, request: Request, flags: int) -> File:
         file = self._inode(request)

@@ -30,6 +30,10 @@ class Handle:
     is_killed: bool = False  # True once a signal has killed a writer
     writers: dict[int, int | None] = field(default_factory=dict)  # the process of each thread that has changed the file
 
+    @property
+    def may_change(self) -> bool:
+        return self.process is not None
+
     def process_of(self, thread: int) -> int | None:
         return self.process if thread == self.opener else callers.process_of(thread)
 
@@ -80,11 +84,14 @@ class Handles:
         Linux calls this for each close(), also of a copy of the descriptor that was never used.
         """
         file = handle.file
-        if handle.process is None or not (file.is_changed or file.error):
+        if not handle.may_change or not (file.is_changed or file.error):
             return
         process = handle.process_of(thread)
         has_opened = process == handle.process and (handle.has_changed or bool(handle.writers))
-        if not (has_opened or process in handle.writers.values()) or self._has_other_descriptor(handle, thread):
+        has_written = process in handle.writers.values()
+        if not has_opened and not has_written:
+            return
+        if self._has_other_descriptor(handle, thread):
             return
         if not handle.flags & os.O_APPEND and callers.was_killed(thread):
             handle.is_killed = True
@@ -107,7 +114,7 @@ class Handles:
     def _is_needed_by_others(self, file: File) -> bool:
         """Return True if a killed writer's inode must stay, because other processes write to it, or may lock it."""
         others = [handle for handle in self._handles_of(file) if not handle.is_killed]
-        return any(handle.process is not None or file.is_empty for handle in others)
+        return any(handle.may_change or file.is_empty for handle in others)
 
     def remove(self, handle: Handle) -> None:
         """End a handle after its last close() and memory map. Save the file, because a map may have written."""
@@ -115,11 +122,11 @@ class Handles:
         del self._handles[handle.number]
         # With the lock, no new handle can truncate the file between the check and the saving.
         with file.lock, suppress(OSError):  # the file has logged it
-            if handle.process is not None and file.is_unsaved and not self._writers_of(file):
+            if handle.may_change and file.is_unsaved and not self._writers_of(file):
                 file.save()
 
     def _writers_of(self, file: File) -> list[Handle]:
-        return [handle for handle in self._handles_of(file) if handle.process is not None]
+        return [handle for handle in self._handles_of(file) if handle.may_change]
 
     def _handles_of(self, file: File) -> list[Handle]:
         return [handle for handle in self._handles.copy().values() if handle.file is file]

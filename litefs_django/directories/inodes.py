@@ -36,7 +36,7 @@ class Inodes:
     """The inodes of one mount, by number and by path.
 
     A path gets a new inode when another node changes its content. Handles of the old inode keep the old content.
-    Hold `lock` for all methods but `get` and `moving`. Take a file's own lock first.
+    Hold `lock` for all methods but `get` and `moving`. Take a file's own lock first. `lock` is reentrant.
     """
 
     def __init__(self, store: Store) -> None:
@@ -47,7 +47,7 @@ class Inodes:
         self._by_number: dict[int, Inode] = {ROOT: Directory(ROOT, "", NEW_ROOT, lookups=1)}
         self._by_path: dict[str, Inode] = {}  # the newest one
         self._closed: OrderedDict[File, None] = OrderedDict()  # in the order of their last use
-        self._moving: list[str] = []
+        self._moving: list[str] = []  # the paths of running calls of `moving`; one can be there twice
 
     def get(self, number: int) -> Inode:
         """Return an inode. Raise ESTALE for a file that was dropped: Linux then looks up its name again."""
@@ -94,12 +94,18 @@ class Inodes:
         if isinstance(inode, Directory):
             inode.lookups += 1
         elif not inode.handles:
-            self._closed[inode] = None
-            self._closed.move_to_end(inode)
-            if len(self._closed) > _MAX_CLOSED:
-                self._drop(next(iter(self._closed)))
+            self._keep_closed(inode)
+
+    def _keep_closed(self, file: File) -> None:
+        """Record the use of a file without handles. If there are too many, drop the one that was used longest ago."""
+        self._closed[file] = None
+        self._closed.move_to_end(file)
+        if len(self._closed) > _MAX_CLOSED:
+            oldest, _ = self._closed.popitem(last=False)
+            self._drop(oldest)
 
     def forget(self, number: int, lookups: int) -> None:
+        """Drop a directory that Linux no longer has. Files are limited by _MAX_CLOSED instead."""
         inode = self._by_number.get(number)
         if isinstance(inode, Directory) and number != ROOT:
             inode.lookups -= lookups
@@ -118,10 +124,11 @@ class Inodes:
         if file.handles:
             return
         self.open_files.remove(file)
+        # The temporary copy ends with the last handle. The next lookup gets a new inode with the stored content.
         if file.needs_copy or file.error:
             self._drop(file)
         else:
-            self._count_lookup(file)
+            self._keep_closed(file)
 
     def _drop(self, inode: Inode) -> None:
         del self._by_number[inode.number]
@@ -145,13 +152,13 @@ class Inodes:
                 self._moving += paths
                 stack.callback(self._end_move, paths)
                 files = [file for file in self.open_files if any(is_within(file.path, path) for path in paths)]
-            # The locks keep them from being saved.
+            # The locks keep them from being saved. A fixed order avoids a deadlock with another move.
             for file in sorted(files, key=lambda file: file.number):
                 stack.enter_context(file.lock)
             yield
             with self.lock:
                 if new is not None:
-                    self._move(new, None)
+                    self._move(new, None)  # it is replaced
                 self._move(old, new)
 
     def _move(self, old: str, new: str | None) -> None:

@@ -35,12 +35,8 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
         mark = fingerprint[:32]
         has_files = bool(os.listdir(local))
         if problems is None or (has_files and not _has_mark(store, mark)):
-            store.catch_up("")
-            progress = _Progress(mount_path)
-            brought = copying.bring_along(store.observed(progress.repeat), local, progress.report)
-            if brought.copied:
-                logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
-            problems = brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)
+            problems = _copy(store, mount_path, local)
+            # After any other problem, the next start tries again.
             if _LASTING.issuperset(problems.values()):
                 if has_files:
                     store.change("add_marks", [mark])
@@ -51,6 +47,16 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
     for name, reason in list(problems.items())[:_MAX_LOGGED]:
         logger.warning("%r in %s is not shared, and is hidden while this node runs: %s", name, mount_path, reason)
     return True
+
+
+def _copy(store: Store, mount_path: Path, local: str) -> dict[str, str]:
+    """Copy the local files. Return the reason for each one that was left out."""
+    store.catch_up("")
+    progress = _Progress(mount_path)
+    brought = copying.bring_along(store.observed(progress.repeat), local, progress.report)
+    if brought.copied:
+        logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
+    return brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)
 
 
 def _has_mark(store: Store, mark: str) -> bool:

@@ -8,6 +8,7 @@ import os
 import stat
 import time
 
+from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.file import File
 from litefs_django.directories.inodes import Directory, Inode, Inodes
 from litefs_django.directories.store import Store
@@ -38,21 +39,27 @@ class Namespace:
         return inode
 
     def _find_here(self, parent: Inode, name: str = "") -> Inode | None:
-        """Return the inode of a name without waiting for replication. Without `name`, use the path of `parent`."""
-        queried = entry = None
+        """Return the inode of a name without waiting for replication. Without `name`, use the path of `parent`.
+
+        The query runs without the lock, so this node may rename or save the file meanwhile. Its result therefore counts
+        only if the state is the same before and after it. Usually, the loop runs twice.
+        """
+        state_before_query = None
+        entry = None
         while True:
             with self.inodes.lock:
                 path = self.path_of(parent, name)
                 known = self.inodes.at(path)
                 if isinstance(known, File) and known.is_unsaved:
                     return known
-                # Repeat the query if this node changed the path while the query ran.
-                state = (path, known, known and known.entry.content)
-                if state == queried:
-                    if entry is None and isinstance(known, File):
+                state = (path, known, None if known is None else known.entry.content)
+                if state == state_before_query:
+                    if entry is not None:
+                        return self.inodes.assign(path, entry)
+                    if isinstance(known, File):  # another node has deleted it
                         self.inodes.take_name(known)
-                    return None if entry is None else self.inodes.assign(path, entry)
-            queried = state
+                    return None
+            state_before_query = state
             entry = self._store.find(path)
 
     def is_newest(self, file: File) -> bool:
@@ -81,7 +88,7 @@ class Namespace:
                 entry = Entry(stat.S_IFREG | stat.S_IMODE(mode), 0, now, now, None)
                 file = self.inodes.add(self.path_of(parent, name), entry)
                 assert isinstance(file, File)
-                file.replaces = None if ignores_old_file else ""
+                file.replaces = ANY_FILE if ignores_old_file else NO_FILE
                 if flags & os.O_EXCL:
                     file.forbid_appending()
             self.open(file)
@@ -141,11 +148,12 @@ class Namespace:
         with self.inodes.moving(old, new):
             unsaved = self._find_unsaved(old)
             if unsaved is not None and self._is_only_here(old):
-                unsaved.replaces = None
+                # The database has nothing to rename. The file replaces `new` when it is saved.
+                unsaved.replaces = ANY_FILE
             elif unsaved is not None and self._is_empty_file(old):
                 # As after mkstemp(). Other nodes keep the content of `new` until the file is saved.
                 self._store.change("remove", old, False, paths=[old])
-                unsaved.replaces = None
+                unsaved.replaces = ANY_FILE
             else:
                 self._store.change("rename", old, new, paths=[old, new])
 
@@ -163,7 +171,7 @@ class Namespace:
     def _is_only_here(self, path: str) -> bool:
         """Return True for a new file that is not saved yet."""
         file = self._find_unsaved(path)
-        return file is not None and (file.replaces == "" or self._store.find(path) is None)
+        return file is not None and (file.replaces == NO_FILE or self._store.find(path) is None)
 
     def _is_empty_file(self, path: str) -> bool:
         stored = self._store.find(path)

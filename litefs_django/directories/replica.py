@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import NamedTuple
 
@@ -28,9 +28,9 @@ from litefs_django.directories.database import NAME
 # Seconds.
 _PATIENCE = 0.25  # for replication, before the primary is asked
 _ASK_INTERVAL = 1.0  # after the primary's server has not answered
-_ANSWER_TIMEOUT = 1.0
+_ANSWER_TIMEOUT = 1.0  # for the primary's LiteFS to send its positions
 _CATCH_UP_TIMEOUT = 5.0
-_PAUSE_AFTER_TIMEOUT = 10.0
+_PAUSE_AFTER_TIMEOUT = 10.0  # in which `catch_up` does not ask the same primary again
 
 # An answer is reused for this multiple of the request's duration, so requests take at most a tenth of the time.
 _REUSE_FACTOR = 10
@@ -42,7 +42,8 @@ _MAX_KEYS = 1000  # visitors can ask for any number of missing names
 class Backlog:
     """The keys that this node reads from the primary until it has the transaction `txid`.
 
-    A key includes all paths below it. `publish` gets each new `txid`, which is 0 without any keys.
+    A key includes all paths below it. `publish` gets each new `txid`, which is 0 without any keys. Only the
+    process that serves the mounts sets that function. Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -55,6 +56,7 @@ class Backlog:
     def add(self, keys: Iterable[str], txid: int, own_txid: int) -> None:
         with self._lock:
             for key in keys:
+                # Beyond the limit, read the whole shared directory from the primary.
                 directory, _, _ = key.partition("/")
                 self._keys.add(key if len(self._keys) < _MAX_KEYS else directory)
             self.stalled_at = own_txid
@@ -63,6 +65,7 @@ class Backlog:
                 self.publish(txid)
 
     def has(self, key: str) -> bool:
+        """Return True if the key or a parent is listed. First empty the backlog if this node has caught up."""
         if not self._keys:
             return False
         own_txid = math.inf if node.is_primary() else _own_txid()
@@ -84,12 +87,6 @@ class Backlog:
 backlog = Backlog()
 
 
-class _Timeouts:
-    """The time.monotonic() at which `catch_up` has last given up, and the primary of that time."""
-
-    last = (-math.inf, "")
-
-
 class _Answer(NamedTuple):
     """The primary's TXID of each database, which may be used until `expires` in this `timeline`."""
 
@@ -98,10 +95,25 @@ class _Answer(NamedTuple):
     expires: float
 
 
-class _Answers:
-    """The last answer that any thread has got from the primary."""
+class _Failure(NamedTuple):
+    """`catch_up` has given up on this primary."""
 
-    last = _Answer({}, None, -math.inf)
+    primary: str
+    at: float
+
+
+@dataclass
+class _Latest:
+    """The last results that any thread has got. Each is replaced as a whole, so they need no lock.
+
+    Times are those of time.monotonic().
+    """
+
+    answer: _Answer | None = None
+    failure: _Failure | None = None
+
+
+_latest = _Latest()
 
 
 def is_ahead_of_rows() -> bool:
@@ -109,8 +121,10 @@ def is_ahead_of_rows() -> bool:
 
     A file is saved before its row. So that holds if this node has all files of that moment, and no later row.
     """
-    answer = _Answers.last
-    if time.monotonic() > answer.expires or answer.timeline != _timeline() or node.waiting_since() is not None:
+    answer = _latest.answer
+    if answer is None or time.monotonic() > answer.expires:
+        return False
+    if answer.timeline != _timeline() or node.waiting_since() is not None:
         return False
     if _own_txid() < answer.txids.get(NAME, 0):
         return False
@@ -128,25 +142,27 @@ def catch_up(key: str) -> bool:
     primary = node.primary()
     if primary is None or primary not in conf.get_settings().cluster.others:
         return False
-    given_up_at, silent = _Timeouts.last
-    if silent == primary.name and time.monotonic() < given_up_at + _PAUSE_AFTER_TIMEOUT:
+    failure = _latest.failure
+    if failure is not None and failure.primary == primary.name and time.monotonic() < failure.at + _PAUSE_AFTER_TIMEOUT:
         return False
     with suppress(LiteFSApiError):  # reads must work without a primary
         txid = _ask(primary.name).txids.get(NAME)
         if txid is None or show(txid, [key], _CATCH_UP_TIMEOUT):
             return True
-    _Timeouts.last = (time.monotonic(), primary.name)
+    _latest.failure = _Failure(primary.name, time.monotonic())
     return True
 
 
 def _ask(primary: str) -> _Answer:
     """Get the primary's positions, and keep them for `is_ahead_of_rows`. Raise LiteFSApiError."""
-    timeline = _timeline()
+    timeline = _timeline()  # first, so that a failover during the request makes the answer invalid
     began = time.monotonic()
     positions = _peers().client(primary, _ANSWER_TIMEOUT).positions()
     now = time.monotonic()
     txids = {name: position.txid for name, position in positions.items()}
-    answer = _Answers.last = _Answer(txids, timeline, now + min(_REUSE_FACTOR * (now - began), _MAX_REUSE))
+    lifetime = min(_REUSE_FACTOR * (now - began), _MAX_REUSE)
+    answer = _Answer(txids, timeline, expires=now + lifetime)
+    _latest.answer = answer
     return answer
 
 
