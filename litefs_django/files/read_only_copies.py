@@ -18,7 +18,7 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 
@@ -35,12 +35,12 @@ logger = logging.getLogger("litefs_django.files")
 MAX_SIZE = 1 << 30  # bytes of all copies that are not in use
 _MIN_SIZE = 1 << 20  # bytes that each copy counts for, which limits their number
 _SPARE_SPACE = 200 << 20  # bytes that stay free for the databases
-_IN_USE = 60.0  # seconds after its last use in which a copy stays
+_IN_USE = 60.0  # seconds after its last use in which a copy counts as in use
 _MAX_AGE = 3600.0  # seconds after its last use at which any copy is removed
 
 
 def copy_of(file: MediaFile) -> Path:
-    """Return a copy with the file's own name, which exists for at least a minute. Raise OSError on failure."""
+    """Return a copy with the file's own name, which exists for a minute unless the file is deleted. Raise OSError."""
     path = _path_of(file)
     root = path.parent.parent
     with _locked(root):
@@ -52,6 +52,7 @@ def copy_of(file: MediaFile) -> Path:
         _remove_unused(root, room=file.size)
     if shutil.disk_usage(root).free < file.size + _SPARE_SPACE:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(root))
+    # Writing takes long, so it runs without the lock. If another process finishes first, its copy is used.
     partial_copy = Path(tempfile.mkdtemp(prefix=".", dir=root))
     try:
         _write(file, partial_copy / path.name)
@@ -75,8 +76,8 @@ def name_of(path: str) -> str | None:
     """
     copy = Path(path)
     file_id = _file_id(copy.parent)
-    file = MediaFile.objects.filter(pk=file_id).exclude(name=None).first()
-    if not file_id or (file and _path_of(file).name != copy.name):
+    file = None if file_id is None else MediaFile.objects.filter(pk=file_id).exclude(name=None).first()
+    if file_id is None or (file and _path_of(file).name != copy.name):
         raise SuspiciousFileOperation(f"{path!r} is not the path of an upload. Use names, such as file.name, instead.")
     return file.name if file and _path_of(file) == copy else None
 
@@ -99,15 +100,21 @@ def sweep() -> None:
         directories = [path for path in root.iterdir() if not path.name.startswith(".")]
     if not directories:
         return
-    newest = MediaFile.objects.aggregate(id=Max("pk", default=0))["id"]
-    files = MediaFile.objects.in_bulk([_file_id(directory) for directory in directories])
-    current = {_path_of(file).parent for file in files.values() if file.name}
+    # Read the highest key first. Otherwise, a file that is committed between both queries would look deleted.
+    highest_id = MediaFile.objects.aggregate(id=Max("pk", default=0))["id"]
+    current = {_path_of(file).parent for file in _files_of(directories) if file.name}
     with _locked(root):
         for directory in filter(exists, set(directories) - current):
+            file_id = _file_id(directory)
+            is_deleted = file_id is not None and file_id <= highest_id
             # The others may be in use: their transaction is not committed yet, or they belong to another site.
-            is_deleted = 0 < _file_id(directory) <= newest
             if is_deleted or time.time() - directory.stat().st_mtime > _IN_USE:
                 _remove(directory)
+
+
+def _files_of(directories: Iterable[Path]) -> Iterable[MediaFile]:
+    ids = [file_id for file_id in map(_file_id, directories) if file_id is not None]
+    return MediaFile.objects.in_bulk(ids).values()
 
 
 def _path_of(file: MediaFile) -> Path:
@@ -115,10 +122,10 @@ def _path_of(file: MediaFile) -> Path:
     return _root() / f"{_site()}-{file.pk}-{version}" / PurePosixPath(file.name or "").name
 
 
-def _file_id(directory: Path) -> int:
-    """Return the primary key of a copy's file; 0 for a copy of another site, or one of format 5."""
+def _file_id(directory: Path) -> int | None:
+    """Return the primary key of a copy's file; None for a copy of another site, or one of format 5."""
     found = re.match(rf"{_site()}-([0-9]+)-", directory.name)
-    return int(found[1]) if found else 0
+    return int(found[1]) if found else None
 
 
 def _site() -> str:
@@ -160,8 +167,7 @@ def _keep_changed_copies(root: Path) -> None:
     """Move each copy that root has changed to a directory that is never removed, and log an error."""
     if os.geteuid() != 0:
         return
-    files = MediaFile.objects.in_bulk([_file_id(directory) for directory in root.iterdir()])
-    for file in files.values():
+    for file in _files_of(root.iterdir()):
         with _locked(root):
             if not file.name or not _has_root_changed(file):
                 continue
@@ -191,9 +197,11 @@ def _remove_unused(root: Path, room: int) -> None:
         with suppress(FileNotFoundError):  # a partial copy can be removed without the lock
             size = sum(path.stat().st_size for path in directory.iterdir())
             found.append((time.time() - directory.stat().st_mtime, max(size, _MIN_SIZE), directory))
+    # The most recently used copies come first, so they get the space.
     for age, size, directory in sorted(found):
         total += size
-        if age > _MAX_AGE or (age > _IN_USE and total > MAX_SIZE and not directory.name.startswith(".")):
+        is_in_use = age <= _IN_USE or directory.name.startswith(".")
+        if age > _MAX_AGE or (total > MAX_SIZE and not is_in_use):
             _remove(directory)
 
 

@@ -33,6 +33,7 @@ def serve(
 
 
 def _has_own_storage() -> bool:
+    """Return True for a storage of this app. isinstance() would need their classes, which import the app's models."""
     return any(base.__module__.startswith("litefs_django.files.") for base in default_storage.__class__.__mro__)
 
 
@@ -42,7 +43,9 @@ def _upload_name(path: str) -> str | None:
         return None
     root = _real(settings.MEDIA_ROOT)
     real = _real(path)
-    if not real.is_relative_to(root) or Path.cwd().is_relative_to(root):
+    if not real.is_relative_to(root):
+        return None
+    if Path.cwd().is_relative_to(root):  # MEDIA_ROOT contains the project itself
         return None
     if any(real.is_relative_to(kept) for kept in _kept_directories() if root in kept.parents):
         return None
