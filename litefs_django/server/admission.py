@@ -122,7 +122,7 @@ class Gate:
         """Count a request whose head has arrived. Return False if there is no room for it; then do not call `close`."""
         with self._lock:
             queue = self._queues[ticket.view]
-            if ticket.view is not PROBE and not ticket.held_until:
+            if ticket.view is not PROBE and not ticket.is_held:
                 # A view with a short queue has not filled the worker, so it still gets in.
                 if self._waiting_count >= self._max_waiting and len(queue.waiting) >= self.threads:
                     # This is more than a burst, so the view is overloaded at once.
@@ -453,7 +453,7 @@ def _is_long(queue: Queue) -> bool:
     The newest request then goes first. In the order of arrival, each might start after its visitor has given up.
     """
     oldest = queue.oldest()
-    if oldest.held_until:
+    if oldest.is_held:
         return True
     recently = time.monotonic() - PATIENCE
     return oldest.arrived < recently or queue.last_refusal > recently

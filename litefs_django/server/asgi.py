@@ -35,6 +35,7 @@ Send = Callable[[Message], Awaitable[None]]
 _THREADS = 192  # without `--threads`; about as many requests as a worker serves in a second
 _CONNECTIONS = 10  # times `--worker-connections`, whose default is meant for threads
 _LAST_REQUESTS = 0.5  # seconds for the requests of connections that were just accepted
+_REPEATED_PART = 8 * BLOCK  # bytes of a stored body in one message to the site
 _WAITED = WAITED.lower().encode()
 _START = b"x-request-start"
 _BODY = "http.response.body"
@@ -153,11 +154,11 @@ class Application:
         loop = asyncio.get_running_loop()
         decision = loop.create_future()
         self._guard.gate.enqueue(ticket, lambda may_run: loop.call_soon_threadsafe(decision.set_result, may_run))
-        if not ticket.began:
+        if not ticket.may_run:  # most requests start at once, and save a turn of the event loop
             # The gate may still set the result after this task was canceled.
             await asyncio.shield(decision)
         waited = record_wait(ticket)
-        if not ticket.began:
+        if not ticket.may_run:
             raise Abort(error_pages.OVERLOADED)
         return _with_header(scope, _WAITED, waited)
 
@@ -214,19 +215,19 @@ class _RequestBody:
         return bytes(message.get("body", b""))
 
     async def _repeat(self, upload: Upload) -> Message:
-        if upload.file.closed:
+        if upload.file.closed:  # the site has the whole body, and now waits for a disconnect
             return await self._receive()
         if upload.size > BLOCK:
             # Reading a large body from the disk must not block the event loop for its whole length.
             await asyncio.sleep(0)
-        data = upload.file.read(8 * BLOCK)
+        data = upload.file.read(_REPEATED_PART)
         if upload.file.tell() == upload.size:
             upload.file.close()
         return {"type": "http.request", "body": data, "more_body": not upload.file.closed}
 
 
 class _Response:
-    """Takes the messages of the site. After the first block, a task sends the body at the visitor's pace.
+    """Takes the messages of the site. The first block goes out directly, and the rest of the body through a _Download.
 
     If a download stops, the site receives a disconnect, because Django cleans up only after one.
     """
@@ -236,18 +237,17 @@ class _Response:
         self._send = send
         self._gate = gate
         self._ticket = ticket
-        self._backlog = Backlog()
-        self._size = 0
-        self._sender: asyncio.Task[None] | None = None
+        self._size = 0  # bytes of the body so far
+        self._is_file = False
+        self._download: _Download | None = None
         # Set while the site waits in `receive`. Letting it expire ends that wait with a disconnect.
         self._listener: asyncio.Timeout | None = None
-        self._has_room = asyncio.Event()
-        self._is_complete = False  # the backlog has got the end of the body
-        self._has_stopped = False  # the visitor has taken nothing for DOWNLOAD_TIMEOUT
 
     async def receive(self) -> Message:
+        has_stopped = self._download is not None and self._download.has_stopped
         try:
-            async with asyncio.timeout(0 if self._has_stopped else None) as self._listener:
+            async with asyncio.timeout(0 if has_stopped else None) as listener:
+                self._listener = listener
                 message = await self._receive()
         except TimeoutError:
             message = {"type": "http.disconnect"}
@@ -264,12 +264,63 @@ class _Response:
         body = message.get("body", b"")
         self._size += len(body)
         self._ticket.is_download = self._size >= BLOCK
-        if message["type"] == _BODY and self._ticket.is_download:
-            await self._keep(body, is_last=not message.get("more_body", False))
-            await asyncio.sleep(0)  # a stream that never waits must not block the event loop
-        else:
-            await self.flush()
+        if message["type"] != _BODY or not self._ticket.is_download:
+            await self.flush()  # a message such as the trailers must not overtake the body
             await self._send(message)
+            return
+        if self._download is None:
+            self._download = _Download(self._send, is_file=self._is_file, on_stop=self._disconnect)
+        is_last = not message.get("more_body", False)
+        await self._download.add(body, is_last=is_last, on_full=partial(self._gate.pause, self._ticket))
+        await asyncio.sleep(0)  # a stream that never waits must not block the event loop
+
+    async def flush(self) -> None:
+        if self._download is not None:
+            await self._download.flush()
+
+    def close(self) -> None:
+        if self._download is not None:
+            self._download.close()
+
+    def _begin(self, raw_headers: list[tuple[bytes, bytes]]) -> None:
+        headers = [(force_str(name, "latin-1"), force_str(value, "latin-1")) for name, value in raw_headers]
+        self._is_file = any(name.lower() == "accept-ranges" for name, _ in headers)
+        self._gate.respond(self._ticket)
+        if is_event_stream(headers):
+            self._gate.pause(self._ticket)
+
+    def _disconnect(self) -> None:
+        if self._listener is not None:
+            self._listener.reschedule(0)
+
+
+class _Download:
+    """Sends a body at the visitor's pace. `add` fills a backlog, and a task runs whenever that is not empty.
+
+    If the visitor takes nothing for DOWNLOAD_TIMEOUT, the download stops: it calls `on_stop`, and drops further data.
+    """
+
+    def __init__(self, send: Send, *, is_file: bool, on_stop: Callable[[], None]) -> None:
+        self.has_stopped = False
+        self._send = send
+        self._on_stop = on_stop
+        self._backlog = Backlog()
+        self._backlog.is_file = is_file
+        self._is_complete = False  # the backlog has got the end of the body
+        self._sender: asyncio.Task[None] | None = None
+        self._has_room = asyncio.Event()  # the sender sets it after each block, and at its end
+
+    async def add(self, body: bytes | memoryview, *, is_last: bool, on_full: Callable[[], None]) -> None:
+        """Add a part of the body to the backlog, and wait while that is full. Raise the error of the last sender."""
+        while not self.has_stopped:
+            self._has_room.clear()  # first, so that no later progress of the sender is missed
+            body = self._backlog.write(body)
+            self._is_complete = is_last and not body
+            self._start_sender()
+            if not body:
+                return
+            on_full()
+            await self._has_room.wait()
 
     async def flush(self) -> None:
         if self._sender is not None:
@@ -280,29 +331,15 @@ class _Response:
             self._sender.cancel()
         self._backlog.close()
 
-    def _begin(self, raw_headers: list[tuple[bytes, bytes]]) -> None:
-        headers = [(force_str(name, "latin-1"), force_str(value, "latin-1")) for name, value in raw_headers]
-        self._backlog.is_file = any(name.lower() == "accept-ranges" for name, _ in headers)
-        self._gate.respond(self._ticket)
-        if is_event_stream(headers):
-            self._gate.pause(self._ticket)
-
-    async def _keep(self, body: bytes | memoryview, *, is_last: bool) -> None:
-        """Add a part of the body to the backlog, and wait while that is full."""
-        while not self._has_stopped:
-            body = self._backlog.write(body)
-            self._is_complete = is_last and not body
-            if self._sender is None or self._sender.done():
-                await self.flush()  # raises its error
-                self._sender = asyncio.create_task(self._drain())
-            if not body:
+    def _start_sender(self) -> None:
+        if self._sender is not None:
+            if not self._sender.done():
                 return
-            self._gate.pause(self._ticket)
-            self._has_room.clear()
-            await self._has_room.wait()
+            self._sender.result()  # raises its error
+        self._sender = asyncio.create_task(self._drain())
 
     async def _drain(self) -> None:
-        """Send the backlog until it is empty."""
+        """Send the backlog until it is empty. The last message of the body may have no data."""
         try:
             while self._backlog.size or self._is_complete:
                 data = self._backlog.read()
@@ -314,8 +351,7 @@ class _Response:
                     return
                 await asyncio.sleep(0)
         except TimeoutError:
-            self._has_stopped = True
-            if self._listener is not None:
-                self._listener.reschedule(0)
+            self.has_stopped = True
+            self._on_stop()
         finally:
             self._has_room.set()

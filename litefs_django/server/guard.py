@@ -68,6 +68,7 @@ class Guard:
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
         self._prepare_refusals()
+        # Last, because their threads use the attributes above.
         self.gate.start()
         self._watchdog.start()
 
@@ -128,7 +129,10 @@ class Guard:
         connections.close_all()
 
     def _held_until(self, head: Head) -> float:
-        """Return the deadline of a request that is older than this process, or 0."""
+        """Return the deadline of a request that is older than this process, or 0.
+
+        The proxy's header is a Unix time, like `_started`. The gate needs the deadline as a time.monotonic().
+        """
         start = parse_start(head.start)
         # The header is rounded down to whole seconds.
         if start is None or start + 1 >= self._started:
@@ -164,7 +168,7 @@ def record_wait(ticket: Ticket) -> str:
     seconds = time.monotonic() - ticket.arrived
     if ticket.view is not PROBE:
         metrics.observe(metrics.queue_wait, seconds)
-    return f"{seconds:.1f}" if seconds > _NOTICEABLE and not ticket.held_until else ""
+    return f"{seconds:.1f}" if seconds > _NOTICEABLE and not ticket.is_held else ""
 
 
 def _as_request(accept: str) -> HttpRequest:

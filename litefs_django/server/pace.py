@@ -29,10 +29,10 @@ class Pace:
 
     def __init__(self) -> None:
         self.is_on = False
-        self._on_until = 0.0
-        self._retry = _MIN_RETRY
+        self._on_until = 0.0  # the end of the current run of _MAX_RUN seconds
+        self._retry = _MIN_RETRY  # the seconds for which the next `_give_up` turns it off
         self._page: Ticket | None = None  # the last one that has started, until it ends
-        self._last_progress = 0.0
+        self._last_progress = 0.0  # the last start of a page, or end of any request
         self._window_began = 0.0
         self._window_ends = 0.0
         self._cpu_time = 0.0  # at the beginning of the window
@@ -66,9 +66,10 @@ class Pace:
             self.is_on = is_busy
             self._on_until = now + _MAX_RUN
         elif was_quiet or now > self._on_until:
+            # Waiting has not failed, so the next window may turn it on again.
             self.is_on = False
         elif not is_busy:
-            self._give_up(now)
+            self._give_up(now)  # begins a longer window
             return
         else:
             self._retry = max(self._retry / 2, _MIN_RETRY)

@@ -34,12 +34,16 @@ class View(NamedTuple):
 PROBE = View("health checks")
 
 
+class _NotImported(Exception):
+    """The URLconf is not imported yet. A result would stay in the cache of `_find_view`, but an exception does not."""
+
+
 def find_view(method: str, path: str, is_asgi: bool) -> View:
     """Return the view of a request. Never fail: without a known view, requests share one queue."""
     kind = "GET" if method in read_or_write.SAFE_METHODS else "POST"
     try:
         return _find_view(kind, path, is_asgi)
-    except Exception:  # also until the first request has imported the URLconf
+    except Exception:  # _NotImported, or any error of a pattern
         return View(f"{kind} (unknown view)", is_asgi, may_only_read=True)
 
 
@@ -77,16 +81,20 @@ def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:
 
 
 def _loaded_patterns(resolver: URLResolver) -> Iterable[Any]:
-    """Return the patterns that the resolver already has. Raise KeyError if the URLconf is still being imported.
+    """Return the patterns that the resolver already has.
 
-    The property `url_patterns` would import it. The checks use exact types, because a subclass may run the site's code.
+    Its cached property `url_patterns` would import the URLconf, so this reads only what that has cached. The checks use
+    exact types, because a subclass or a lazy object may run the site's code.
     """
+    cached = vars(resolver).get("url_patterns")
     if type(resolver) is not URLResolver:
-        patterns = vars(resolver).get("url_patterns")
-    elif isinstance(resolver.urlconf_name, str):
-        patterns = vars(resolver)["url_patterns"]
-    elif type(resolver.urlconf_name) is ModuleType:
-        patterns = vars(resolver.urlconf_name).get("urlpatterns")
-    else:
+        patterns = cached
+    elif isinstance(resolver.urlconf_name, str):  # the root, which the first request imports
+        if cached is None:
+            raise _NotImported
+        patterns = cached
+    elif type(resolver.urlconf_name) is ModuleType:  # include("shop.urls")
+        patterns = vars(resolver.urlconf_name).get("urlpatterns")  # getattr() would call the module's __getattr__
+    else:  # include([...])
         patterns = resolver.urlconf_name
     return patterns if type(patterns) is list or type(patterns) is tuple else ()

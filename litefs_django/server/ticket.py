@@ -35,11 +35,21 @@ class Ticket:
     is_download: bool = False  # the response is larger than the socket's buffer
     decide: Callable[[bool], object] = _ignore  # starts or refuses the request (`Gate.enqueue`)
     has_left: Callable[[], bool] = _never  # returns True if the visitor has disconnected
-    _clock: int | None = None
+    _clock: int | None = None  # the id of its thread's CPU clock
     _clock_at_start: float = 0.0
+    # The last measurement of `measure_load`.
     _load: float | None = None
     _measured_at: float = 0.0
     _measured_cpu_time: float | None = None
+
+    @property
+    def may_run(self) -> bool:
+        """True once the gate has started the request. That is so before it calls `decide`."""
+        return self.began != 0
+
+    @property
+    def is_held(self) -> bool:
+        return self.held_until != 0
 
     def run_in_this_thread(self) -> None:
         """Note that the current thread runs the request, so that other threads can measure its CPU time."""

@@ -29,15 +29,17 @@ logger = logging.getLogger("litefs_django.server")
 
 # Seconds that a request has been running.
 _MEASURED = 3.0  # by then, the gate knows whether it computes
-STUCK = 8.0
-SLOW = 30.0
-HUNG = 90.0
+STUCK = 8.0  # from then on, it can make the health checks fail
+SLOW = 30.0  # its stack is logged
+HUNG = 90.0  # it can make the worker exit
 
-MANY = 8  # requests
+# So many hung requests make the worker exit.
+MANY = 8
 _MANY_COMPUTING = 3
-_INTERVAL = 1.0
-_MEMORY = 60  # intervals
-_REPORT_EVERY = 5  # intervals
+
+_INTERVAL = 1.0  # seconds between two checks
+_MEMORY = 60  # checks that the report of an overload covers
+_REPORT_EVERY = 5  # checks
 # The files and functions that call the site's code in a thread. The first one is asgiref's.
 _ENTRIES = {
     ("sync.py", "thread_handler"),
@@ -62,9 +64,9 @@ class Watchdog:
         self._tuning = Tuning()
         # For each check: `refused`, and the seconds that each view has used.
         self._history = deque([(0, Counter[str]())], maxlen=_MEMORY)
-        self._due_since: dict[Ticket, float] = {}
+        self._due_since: dict[Ticket, float] = {}  # the time since which each request is expected to end
         self._next_log = 0.0
-        self._logged: set[Ticket] = set()
+        self._logged: set[Ticket] = set()  # the slow requests of the last warning
 
     def start(self) -> None:
         # gunicorn aborts a worker whose main thread hangs. faulthandler then prints the stacks, if stderr is open.

@@ -15,6 +15,7 @@ from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from gunicorn.workers import gthread
 
+from litefs_django.server.admission import Gate
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard
 from litefs_django.server.reuse import ReusableSocket, Reuse, is_offered
 from litefs_django.server.wsgi_scheduler import Scheduler
@@ -26,6 +27,9 @@ class Worker(gthread.ThreadWorker):
     """The worker class for WSGI. `--threads` is the number of requests that compute at once."""
 
     wsgi: Callable[..., Any]
+    # `run` creates these. gunicorn calls __init__ before it forks, and their threads would not survive that.
+    _gate: Gate
+    _reuse: Reuse
     _next_heartbeat = 0.0
 
     def load_wsgi(self) -> None:

@@ -31,7 +31,11 @@ _FIRST_DISCARD = 1024  # bytes in the first read of a refused body
 class Application:
     """Receives the body, waits for a place, runs `site` in one of `threads`, and sends the response.
 
-    `decided` has the requests that have already waited without a thread. Admitted ones arrive in one of `threads`.
+    A request arrives in one of two ways (wsgi_scheduler.py):
+
+    - It has waited without a thread, and the gate has decided. Its ticket is in `decided`, and the scheduler closes it.
+      If it may run, the caller is one of `threads`.
+    - It has no ticket yet. The caller's thread receives it and waits, and then borrows one of `threads`.
     """
 
     def __init__(self, site: Callable[..., Any], guard: Guard, threads: ThreadPool) -> None:
@@ -46,7 +50,12 @@ class Application:
         decided = self.decided.pop(connection, None)
         with ExitStack() as stack:
             try:
-                ticket = self._admit(environ, decided, stack)
+                if decided is None:
+                    ticket = self._receive_and_wait(environ, stack)
+                else:
+                    ticket = decided
+                    self._receive(environ, ticket, stack)
+                _apply_decision(environ, ticket)
             except Abort as abort:
                 refusal = self._guard.refuse(abort.page, environ.get("HTTP_ACCEPT", ""))
             else:
@@ -65,37 +74,41 @@ class Application:
             return _send_and_discard(content, stream, connection)
         return [content]
 
-    def _admit(self, environ: Environ, decided: Ticket | None, stack: ExitStack) -> Ticket:
-        """Return the ticket once the request may run. Raise Abort if it is refused."""
-        ticket = decided
-        if ticket is None:
-            ticket = self._guard.open(_head(environ))
-            stack.callback(self._guard.gate.close, ticket)
+    def _receive_and_wait(self, environ: Environ, stack: ExitStack) -> Ticket:
+        """Return the ticket once the gate has decided. Raise Abort if the request cannot wait."""
+        ticket = self._guard.open(_head(environ))
+        stack.callback(self._guard.gate.close, ticket)
+        if _has_body(environ):
+            environ["gunicorn.socket"].settimeout(UPLOAD_TIMEOUT)
+        self._receive(environ, ticket, stack)
+        decision = SimpleQueue[bool]()
+        self._guard.gate.enqueue(ticket, decision.put)
+        decision.get()
+        return ticket
+
+    def _receive(self, environ: Environ, ticket: Ticket, stack: ExitStack) -> None:
+        """Complete the ticket, and store the whole body. Raise Abort."""
+        connection = environ["gunicorn.socket"]
         ticket.is_upgrade = environ.get("HTTP_UPGRADE") not in (None, "h2c")  # some clients offer h2c in each request
-        ticket.has_left = partial(_has_left, environ["gunicorn.socket"])
+        ticket.has_left = partial(_has_left, connection)
         if _has_body(environ):
             upload = self._guard.new_upload(ticket)
             stack.callback(upload.file.close)
-            connection = environ["gunicorn.socket"]
-            if decided is None:  # otherwise the whole body has arrived
-                connection.settimeout(UPLOAD_TIMEOUT)
-            _receive(environ, upload)
+            _store_body(environ, upload)
             connection.settimeout(None)
-        if decided is None:
-            # Wait for the gate. `ticket.began` then shows its decision.
-            decision = SimpleQueue[bool]()
-            self._guard.gate.enqueue(ticket, decision.put)
-            decision.get()
-        environ.pop(_WAITED, None)
-        if waited := record_wait(ticket):
-            environ[_WAITED] = waited
-        if not ticket.began:
-            raise Abort(error_pages.OVERLOADED)
-        # After a long wait, the visitor may have given up.
-        is_late = ticket.held_until or ticket.began > ticket.arrived + PATIENCE
-        if is_late and ticket.has_left():
-            raise Abort(error_pages.NOT_AVAILABLE)
-        return ticket
+
+
+def _apply_decision(environ: Environ, ticket: Ticket) -> None:
+    """Record the wait. Raise Abort unless the request should run now."""
+    environ.pop(_WAITED, None)
+    if waited := record_wait(ticket):
+        environ[_WAITED] = waited
+    if not ticket.may_run:
+        raise Abort(error_pages.OVERLOADED)
+    # After a long wait, the visitor may have given up.
+    is_late = ticket.is_held or ticket.began > ticket.arrived + PATIENCE
+    if is_late and ticket.has_left():
+        raise Abort(error_pages.NOT_AVAILABLE)
 
 
 def _head(environ: Environ) -> Head:
@@ -113,7 +126,7 @@ def _has_body(environ: Environ) -> bool:
     return environ.get("CONTENT_LENGTH", "") not in ("", "0") or "HTTP_TRANSFER_ENCODING" in environ
 
 
-def _receive(environ: Environ, upload: Upload) -> None:
+def _store_body(environ: Environ, upload: Upload) -> None:
     """Replace the request's stream by the whole body."""
     length = int(environ.get("CONTENT_LENGTH") or 0)
     upload.expect(length)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, wait
 from contextlib import ExitStack
 from functools import partial
@@ -27,7 +27,9 @@ class Response:
 
     Files and the first block, which fits into the socket, go out directly. A `_Sender` sends the rest.
 
-    All code of the site runs in `thread`, or in the caller's thread if `thread` is None.
+    The application calls `begin`. gunicorn then iterates over the response, and closes it. Each of these three steps
+    runs in `thread`, or in the caller's thread if `thread` is None. watchdog.py finds the site's code in a stack by the
+    names `_call`, `_produce` and `_close_result`.
     """
 
     def __init__(
@@ -37,14 +39,17 @@ class Response:
         start_response: Callable[..., Callable[[bytes], None]],
         thread: Executor | None,
     ) -> None:
-        self.cleanup = ExitStack()
+        self.cleanup = ExitStack()  # runs at the end of `close`
         self._gate = gate
         self._ticket = ticket
         self._start_response = start_response
         self._thread = thread
+        self._result: Iterable[bytes] = ()  # the site's return value, until it is closed
+        # `_start` sets these two. A generator may call it as late as in its first iteration.
+        self._write: Callable[[bytes], None] = _write_too_early
         self._is_file = False
         self._sender: _Sender | None = None
-        self._error: BaseException | None = None  # of closing `_result` early
+        self._close_error: BaseException | None = None  # of closing `_result` early; `close` raises it
 
     def begin(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
         environ["wsgi.file_wrapper"] = _File
@@ -58,8 +63,8 @@ class Response:
     def close(self) -> None:
         with self.cleanup:
             self._in_thread(self._close_result)
-        if self._error is not None:
-            raise self._error
+        if self._close_error is not None:
+            raise self._close_error
 
     def _in_thread(self, step: Callable[..., None], *args: object) -> None:
         if self._thread is None:
@@ -115,7 +120,7 @@ class Response:
                 self._close_result()
                 connections.close_all()
             except Exception as error:
-                self._error = error
+                self._close_error = error
             self._gate.leave(self._ticket)
         sender.sent.result()
 
@@ -124,6 +129,10 @@ class Response:
         self._result = ()
         if hasattr(result, "close"):
             result.close()
+
+
+def _write_too_early(data: bytes) -> None:
+    raise RuntimeError("The application has returned a body without calling start_response().")
 
 
 class _File(FileWrapper):
@@ -176,5 +185,5 @@ class _Sender:
     def _take(self) -> bytes:
         with self._changed:
             self._changed.wait_for(lambda: self._backlog.size or self._has_ended)
-            self._changed.notify()
+            self._changed.notify()  # `add` continues only after this block, when there is room
             return self._backlog.read()
