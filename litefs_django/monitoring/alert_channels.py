@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from email.utils import parseaddr
-from typing import Any
+from typing import Any, NamedTuple
 
 import django
 from django.conf import settings
@@ -26,6 +26,13 @@ _LOCAL_BACKENDS = tuple(f"django.core.mail.backends.{name}." for name in ("conso
 # Apprise passes plain text to these services unchanged, although they render Markdown.
 _MARKDOWN_SERVICES = ("Discord", "Mattermost")
 _MARKDOWN = re.compile(r"[\\*_~`|\[\]]")  # the characters that need a backslash there
+
+
+class SendResult(NamedTuple):
+    """`error` is "" if the message was accepted. `is_smtp_rejection` is True if a mail server has replied with it."""
+
+    error: str = ""
+    is_smtp_rejection: bool = False
 
 
 def default_site_name() -> str:
@@ -69,15 +76,23 @@ def is_rejected_sender(sender: object) -> bool:
     return not at or _UNOWNED_DOMAIN.fullmatch(domain.lower()) is not None
 
 
-def send_mail(subject: str, body: str) -> str:
-    """Mail the message to ADMINS. Return the error, or "" if the backend has accepted it."""
+def send_mail(subject: str, body: str) -> SendResult:
+    """Mail the message to ADMINS."""
     if problem := mail_problem():
-        return problem
+        return SendResult(problem)
     try:
         mail_admins(subject, body)
     except Exception as error:  # each backend has its own exceptions
-        return f"{type(error).__name__}: {error}"
-    return ""
+        return SendResult(f"{type(error).__name__}: {error}", _is_smtp_rejection(error))
+    return SendResult()
+
+
+def _is_smtp_rejection(error: Exception) -> bool:
+    import smtplib  # the system checks load this module in each process, and do not need that one
+
+    if isinstance(error, smtplib.SMTPResponseException):
+        return 400 <= error.smtp_code < 600  # the code is -1 if the reply is not SMTP
+    return isinstance(error, smtplib.SMTPRecipientsRefused)
 
 
 @contextmanager
@@ -101,12 +116,12 @@ def load_service(url: str) -> Any:
         return None
 
 
-def send_to_service(service: Any, subject: str, body: str) -> str:
-    """Send the message to a result of `load_service`. Return the error, or "". Call this `without_logging`."""
+def send_to_service(service: Any, subject: str, body: str) -> SendResult:
+    """Send the message to a result of `load_service`. Call this `without_logging`."""
     from apprise import NotifyFormat, OverflowMode
 
     if service is None:
-        return "Apprise cannot use this URL"
+        return SendResult("Apprise cannot use this URL")
     if service.overflow_mode == OverflowMode.UPSTREAM:  # the service would reject a long message
         service.overflow_mode = OverflowMode.TRUNCATE
     subject = _without_mentions(subject)
@@ -116,8 +131,8 @@ def send_to_service(service: Any, subject: str, body: str) -> str:
         body = _MARKDOWN.sub(r"\\\g<0>", body)
     # With `body_format`, Apprise escapes the text for services that expect HTML or Markdown.
     if service.notify(title=subject, body=body, body_format=NotifyFormat.TEXT):
-        return ""
-    return f"the service ({service.service_name}) is unreachable, or has rejected the message"
+        return SendResult()
+    return SendResult(f"the service ({service.service_name}) is unreachable, or has rejected the message")
 
 
 def _without_mentions(text: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from argparse import SUPPRESS
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import as_completed
@@ -26,6 +25,9 @@ from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 from litefs_django.monitoring import alert_channels
+from litefs_django.monitoring.alert_channels import SendResult
+
+_Sender = Callable[[], SendResult]
 
 
 class Command(LiteFSCommand):
@@ -49,16 +51,17 @@ class Command(LiteFSCommand):
         with alert_channels.without_logging():
             senders = {channel: _make_sender(alerts, channel, *message) for channel, message in messages.items()}
             if test and alerts.heartbeat_url:
-                senders[HEARTBEAT_CHANNEL] = partial(request_heartbeat, alerts.heartbeat_url, refuses_pages=True)
+                senders[HEARTBEAT_CHANNEL] = partial(_test_heartbeat, alerts.heartbeat_url)
             if not senders:
                 raise CommandError(
                     'Nobody gets alerts. Set "MAIL_ADMINS", "URLS" or "HEARTBEAT_URL" in LITEFS["ALERTS"].'
                 )
-            for channel, error in _send_all(senders):
+            for channel, result in _send_all(senders):
+                error = result.error
                 with suppress(SupervisorError):  # a test needs no supervisor, and a supervisor also reads the exit code
                     ask(configured.run_path, "alert_result", timeout=5, channel=channel, error=error, is_test=test)
                 self.log(f"{channel}: failed: {error}" if error else f"{channel}: accepted")
-                advice = _advice(channel, error) if test and self.verbosity else ""
+                advice = _advice(channel, result) if test and self.verbosity else ""
                 if advice:
                     self.stderr.write(advice, self.style.WARNING)
                 if error:
@@ -67,23 +70,23 @@ class Command(LiteFSCommand):
             raise CommandError(f'Cannot send to {", ".join(sorted(failed))} of LITEFS["ALERTS"].')
 
 
-def _advice(channel: str, error: str) -> str:
+def _advice(channel: str, result: SendResult) -> str:
     """Return what the user should still check after a test, or ""."""
-    if channel == HEARTBEAT_CHANNEL and not error:
+    if channel == HEARTBEAT_CHANNEL and not result.error:
         return "Check that the service shows this heartbeat. Some services, such as Cronitor, also accept a wrong URL."
     if channel != "MAIL_ADMINS" or alert_channels.mail_problem():
         return ""
     doubt = alert_channels.mail_doubt()
     lines = [f"The mail may not arrive: {doubt}."] if doubt else []
-    if error and not re.search(r"\([45]\d\d, ", error):  # the code of an SMTP reply
+    if result.error and not result.is_smtp_rejection:
         lines.append(f"If the mail server is unreachable, check its port. {alert_channels.BLOCKED_PORTS}")
     return "\n".join(lines)
 
 
-def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) -> Callable[[], str]:
-    """Return a function that sends the message to one channel, and returns its error or ""."""
+def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) -> _Sender:
+    """Return a function that sends the message to one channel."""
     if channel not in alerts.channels:
-        return lambda: "it is no longer in the settings, so restart litefs_run"
+        return lambda: SendResult("it is no longer in the settings, so restart litefs_run")
     subject = f"{alerts.site or one_line(alert_channels.default_site_name())}: {subject}"
     command = "litefs_deploy status" if hasattr(settings, "LITEFS_DEPLOY") else "litefs_status"
     body = f"For the current state, run: python manage.py {command}\n{body}"
@@ -92,11 +95,18 @@ def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) ->
     return partial(alert_channels.send_mail, subject, body)
 
 
-def _send_all(senders: Mapping[str, Callable[[], str]]) -> Iterator[tuple[str, str]]:
-    """Call all senders at once. Yield each channel with its error as soon as it is known."""
+def _test_heartbeat(url: str) -> SendResult:
+    return SendResult(request_heartbeat(url, refuses_pages=True))
+
+
+def _send_all(senders: Mapping[str, _Sender]) -> Iterator[tuple[str, SendResult]]:
+    """Call all senders at once. Yield each channel with its result as soon as it is known."""
     waiting = {run_in_thread(send): channel for channel, send in senders.items()}
     with suppress(TimeoutError):
         for done in as_completed(list(waiting), times.TIMEOUT):
-            error = done.exception()  # its text may contain a URL
-            yield waiting.pop(done), type(error).__name__ if error else one_line(done.result())
-    yield from ((channel, timeout_error()) for channel in waiting.values())
+            exception = done.exception()
+            # The text of an exception may contain a URL, which is secret.
+            result = SendResult(type(exception).__name__) if exception else done.result()
+            yield waiting.pop(done), result._replace(error=one_line(result.error))
+    for channel in waiting.values():
+        yield channel, SendResult(timeout_error())
