@@ -5,8 +5,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.core.management import get_commands, load_command_class
 from django.core.management.commands import migrate
@@ -33,6 +34,25 @@ from litefs_django.db.migrating.steps import (
 _FAILURE = "litefs_migrate.failure"
 
 
+class Failure(NamedTuple):
+    """The record of a failed migration. A later one has a higher `id`."""
+
+    id: int
+    message: str
+
+
+@dataclass
+class _RunningMigration:
+    """A migration from its start until Django reports its success."""
+
+    migration: Migration
+    steps: Steps
+    is_committed: bool = False  # only an atomic migration sets it
+
+    def note_commit(self) -> None:
+        self.is_committed = True
+
+
 class ResumableMigrate(migrate.Command):
     """Django's `migrate`, which commits each migration together with its record in django_migrations.
 
@@ -40,13 +60,16 @@ class ResumableMigrate(migrate.Command):
     ../db/migrating/DESIGN.md.
     """
 
-    _running: tuple[Migration, Steps] | None = None
+    _connection: BaseDatabaseWrapper
+    _changes: ExitStack  # undoes what `_prepare` has changed for the running migration
+    _running: _RunningMigration | None = None  # stays after an error, for `describe_failure`
 
     def handle(self, *args: Any, **options: Any) -> None:
         self._connection = connections[options["database"]]
         if reason := progress.describe_partly_unapplied(self._connection):
             raise UncertainMigration(reason)
-        with ExitStack() as self._changes:
+        self._changes = ExitStack()
+        with self._changes:
             super().handle(*args, **options)
 
     def migration_progress_callback(self, action: str, migration: Migration | None = None, fake: bool = False) -> None:
@@ -54,7 +77,7 @@ class ResumableMigrate(migrate.Command):
             self._prepare(migration)
         elif action == "apply_success" and self._running is not None:
             self._changes.close()
-            _, steps = self._running
+            steps = self._running.steps
             self._running = None
             if steps.are_recorded:
                 progress.delete(self._connection, str(migration))
@@ -63,19 +86,14 @@ class ResumableMigrate(migrate.Command):
     def _prepare(self, migration: Migration) -> None:
         """Replace the migration's operations, until it has run, by ones that record their progress."""
         steps = Steps(migration, self._connection)
-        self._running = (migration, steps)
-        self._is_committed = False
+        self._running = _RunningMigration(migration, steps)
         operations = [Hook(steps.check_unchanged), *steps.wrap(), Hook(run_deferred_sql)]
         if migration.atomic:
-            operations.insert(0, Hook(partial(self._begin_transaction, has_python=_has_python(migration))))
+            operations.insert(0, Hook(partial(_begin_transaction, self._running, has_python=_has_python(migration))))
         if all(map(_keeps_all_data, database_operations(migration.operations))):
             self._changes.enter_context(_without_erasing(self._connection))
         self._changes.callback(setattr, migration, "operations", migration.operations)  # for post_migrate
         migration.operations = operations
-
-    def _begin_transaction(self, editor: BaseDatabaseSchemaEditor, state: ProjectState, *, has_python: bool) -> None:
-        _start_buffer(editor.connection, spills_early=not has_python)
-        editor.connection.on_commit(lambda: setattr(self, "_is_committed", True))  # before any other hook can fail
 
     def describe_failure(self, error: Exception) -> str:
         """Return the error and the fix for the migration that has failed, "" if none has. Needs a new connection."""
@@ -83,13 +101,13 @@ class ResumableMigrate(migrate.Command):
             return str(error)
         if self._running is None:
             return ""
-        migration, steps = self._running
+        migration = self._running.migration
         failure = f"Migration {migration} failed: {error}"
         database = connections[self._connection.alias]
-        if self._is_committed:
+        if self._running.is_committed:
             return f"{failure}\nIt was applied, and the error came after its commit."
         if found := progress.unfinished(database).get(str(migration)):
-            return f"{failure}\n{steps.advise(found)}"
+            return f"{failure}\n{self._running.steps.advise(found)}"
         if str(migration) in progress.read(database):
             return failure
         if len(connections.settings) > 1 and _has_python(migration):
@@ -105,6 +123,13 @@ def create_command() -> ResumableMigrate:
     found = load_command_class(get_commands()["migrate"], "migrate")
     command: ResumableMigrate = type("Command", (ResumableMigrate, type(found)), {})()
     return command
+
+
+def _begin_transaction(
+    running: _RunningMigration, editor: BaseDatabaseSchemaEditor, state: ProjectState, *, has_python: bool
+) -> None:
+    _start_buffer(editor.connection, spills_early=not has_python)
+    editor.connection.on_commit(running.note_commit)  # before any other hook can fail
 
 
 def _start_buffer(database: Any, *, spills_early: bool) -> None:
@@ -157,10 +182,10 @@ def record_failure(connection: BaseDatabaseWrapper, failure: str) -> None:
     recorder.record_applied(_FAILURE, failure)
 
 
-def recorded_failures(connection: BaseDatabaseWrapper) -> set[tuple[int, str]]:
-    """Return the failures since migrations last succeeded, with their primary keys. Raise OperationalError."""
+def recorded_failures(connection: BaseDatabaseWrapper) -> set[Failure]:
+    """Return the failures since migrations last succeeded. Raise OperationalError."""
     recorded = MigrationRecorder(connection).applied_migrations()
-    return {(row.pk, row.name) for (app, _), row in recorded.items() if app == _FAILURE}
+    return {Failure(row.pk, row.name) for (app, _), row in recorded.items() if app == _FAILURE}
 
 
 def delete_failures(connection: BaseDatabaseWrapper) -> None:

@@ -3,6 +3,10 @@
 Each process of the application server starts a thread that waits for the lock on a file in RUN_PATH. The thread that
 gets it checks the node and sends what has changed. The kernel releases the lock when its process ends, and another
 process takes over. The file contains what was sent last.
+
+With `gunicorn --preload`, the main process loads the application, but must not send. So the thread begins as a timer,
+which a fork cancels. The child starts a new timer at once, and the parent only if it gets a request. A fork after the
+timer has ended is no start of a worker, and changes nothing.
 """
 
 from __future__ import annotations
@@ -46,8 +50,8 @@ _RETRY_INTERVAL = 10.0
 _API_TIMEOUT = 2.0
 _PATIENCE = 5.0  # until a node with problems becomes unhealthy; a failover with Raft is faster
 
-_timer: threading.Timer | None = None
-_is_running = False
+_timer: threading.Timer | None = None  # None in a process without receivers
+_is_running = False  # True once the timer has ended, and its thread runs `_run`
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +191,7 @@ def _start_timer() -> None:
 
 
 def _before_fork() -> None:
-    """Stop the timer until the next request: with `gunicorn --preload` this is the main process, which serves none."""
+    """Stop the timer until the next request. The child inherits the receiver, which `_start_again` needs."""
     if _timer is not None and not _is_running:
         _timer.cancel()
         _timer.join(1)

@@ -132,15 +132,15 @@ def _as_finding(subject: str, message: CheckMessage) -> Finding:
 def _summary_if_ok(subject: str, settings: LiteFSSettings) -> str:
     """Return the message for a family of checks that found no problem, "" for none."""
     cluster = settings.cluster
-    if subject != "project" and is_own_litefs(settings):
+    if subject == "project":
+        is_cluster = len(cluster.nodes) > 1 or settings.has_other_nodes
+        return "no problem found with caches, sessions and uploads" if is_cluster else ""
+    if is_own_litefs(settings):
         return f"this node is {cluster.this_name!r}, on your own LiteFS" if subject == "settings" else ""
     if subject == "settings":
         elected = {"consul": "elected through Consul", "raft": "elected by the nodes"}
         lease = elected.get(settings.leader_election, repr(cluster.primary))
         return f"{_pluralize(len(cluster.nodes), 'node')}, this one is {cluster.this_name!r}; the primary is {lease}"
-    if subject == "project":
-        is_cluster = len(cluster.nodes) > 1 or settings.has_other_nodes
-        return "no problem found with caches, sessions and uploads" if is_cluster else ""
     if cluster.this_node.is_witness and subject in ("machine", "binary"):
         return ""
     if subject == "machine":

@@ -6,7 +6,7 @@ import math
 import re
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import cast
 
@@ -29,6 +29,7 @@ from litefs_django.db.migrating import progress
 from litefs_django.management.base import LiteFSCommand, command_errors
 from litefs_django.management.missing_migrations import SYNC_TIMEOUT, LocalDatabase, compare_node, describe_missing
 from litefs_django.management.resumable_migrate import (
+    Failure,
     create_command,
     delete_failures,
     record_failure,
@@ -45,6 +46,7 @@ _PAUSE = 0.5  # seconds between two attempts
 # Seconds between two lines that say what a replica still waits for. It changes with every migration.
 _LOG_INTERVAL = 10.0
 _PROMOTION_DELAY = 2.0  # seconds between two questions whether the primary will migrate
+_PROMOTION_RETRY = 10.0  # seconds after an attempt to become the primary
 _DOUBT_TIMEOUT = 30.0  # seconds that a person waits for the evidence; a failover takes less
 _RECORD_TIMEOUT = 10.0  # seconds to wait for the lock, which a deployed node takes for each retry
 
@@ -53,7 +55,9 @@ class Command(LiteFSCommand):
     help = "Migrates the databases on LiteFS on the primary. On a replica waits until the migrations are replicated."
 
     _may_be_lost = False  # True once an attempt has made or found changes that the cluster has not confirmed
-    _in_doubt_since = math.inf  # the time.monotonic() since which the cluster has not confirmed them
+    # The options `stdout` and `stderr`. Not self.stdout: wrapped twice, it would end each piece of a line with "\n".
+    _stdout: object = None
+    _stderr: object = None
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
@@ -133,26 +137,33 @@ class Command(LiteFSCommand):
 
         Raise CommandError if one fails, or if this node still lacks some at `deadline` (time.monotonic()).
         """
-        last_reason = ""
-        next_line = 0.0
+        waiting_log = _WaitingLog(self.log)
         next_promotion = time.monotonic() + _PROMOTION_DELAY
+        in_doubt_since = math.inf
+        # A person gets an error if the doubt lasts. A node that is starting, or a command with --timeout, waits on.
+        doubt_timeout = _DOUBT_TIMEOUT if timeout == math.inf and not is_supervised() else math.inf
         earlier_failures = _failures(alias)
-        while reason := self._try_to_migrate(cast(DatabaseWrapper, connections[alias])):
+        while True:
+            database = cast(DatabaseWrapper, connections[alias])  # `_failures` has discarded the last one
+            if reason := self._find_earlier_doubt(database):
+                in_doubt_since = min(in_doubt_since, time.monotonic())
+            elif reason := self._try_to_migrate(database):
+                in_doubt_since = math.inf
+            else:
+                break
             now = time.monotonic()
             if now > deadline:
                 raise CommandError(f"Timed out after {timeout:g} s: {reason}")
-            if now > self._in_doubt_since + _DOUBT_TIMEOUT and timeout == math.inf and not is_supervised():
+            if now > in_doubt_since + doubt_timeout:
                 raise CommandError(f"{reason} See litefs_status, and run this command again on the primary.")
-            if reason != last_reason and now >= next_line:
-                last_reason = reason
-                next_line = now + _LOG_INTERVAL
-                self.log(f"Waiting: {reason}")
+            waiting_log.write(reason, now)
             if may_promote and now >= next_promotion:
-                next_promotion = now + (_LOG_INTERVAL if self._try_to_promote(alias) else _PROMOTION_DELAY)
+                has_tried = self._try_to_promote(alias)
+                next_promotion = now + (_PROMOTION_RETRY if has_tried else _PROMOTION_DELAY)
             time.sleep(_PAUSE)
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
-                raise CommandError(f"The primary could not migrate. {max(failures)[1]}")
+                raise CommandError(f"The primary could not migrate. {max(failures).message}")
         where = "" if self._needs_evidence() and not is_own_litefs(conf.get_settings()) else " on this node"
         self.log(f"Database {alias!r} has all migrations{where}.")
 
@@ -189,16 +200,16 @@ class Command(LiteFSCommand):
             self.log(f"Waiting: {error}")
         return True
 
+    def _find_earlier_doubt(self, database: DatabaseWrapper) -> str:
+        """Return why the changes of an earlier attempt may still be lost, or "". No new attempt may build on those."""
+        if not self._may_be_lost:
+            return ""
+        doubt = Evidence(database.database_file).find_doubt()
+        return describe_doubt(database.alias, doubt) if doubt else ""
+
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
         """Make one attempt. Return why the cluster may still lack migrations, "" if it has saved all."""
-        file = database.database_file
-        if self._may_be_lost:
-            doubt = Evidence(file).find_doubt()
-            if doubt:
-                self._in_doubt_since = min(self._in_doubt_since, time.monotonic())
-                return describe_doubt(database.alias, doubt)
-        self._in_doubt_since = math.inf
-        evidence = Evidence(file)
+        evidence = Evidence(database.database_file)  # it covers the reads that follow
         if reason := self._migrate_if_primary(database):
             return reason
         if not self._needs_evidence():
@@ -245,7 +256,6 @@ class Command(LiteFSCommand):
             check_unapplied=check_unapplied,
             skip_checks=False,
             verbosity=self.verbosity,
-            # Not self.stdout: wrapped twice, it would end each piece of a line with a newline.
             stdout=self._stdout,
             stderr=self._stderr,
         )
@@ -283,6 +293,21 @@ class Command(LiteFSCommand):
         self.log(f"All nodes have all migrations{exceptions}.")
 
 
+class _WaitingLog:
+    """Logs each new reason for waiting, but at most one in _LOG_INTERVAL."""
+
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
+        self._last_reason = ""
+        self._next_line = 0.0
+
+    def write(self, reason: str, now: float) -> None:
+        if reason != self._last_reason and now >= self._next_line:
+            self._last_reason = reason
+            self._next_line = now + _LOG_INTERVAL
+            self._log(f"Waiting: {reason}")
+
+
 def _ordered_aliases() -> list[str]:
     """Return the databases on LiteFS. That of the uploads is first, because any migration may store a file."""
     aliases = list(conf.databases())
@@ -300,7 +325,7 @@ def _discard_connection(alias: str) -> None:
     del connections[alias]
 
 
-def _failures(alias: str) -> set[tuple[int, str]]:
+def _failures(alias: str) -> set[Failure]:
     """Return the recorded failures, none if the database cannot be read. Uses a connection of its own."""
     _discard_connection(alias)
     try:

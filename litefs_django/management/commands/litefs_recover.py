@@ -23,7 +23,7 @@ import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.backup.errors import BackupError, NotInBackup
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
 from litefs_django._litefs.config.directories import read_cluster_id
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE, LiteFSSettings
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.atomic_file import AtomicFile, write_atomically
@@ -41,7 +41,8 @@ from litefs_django.management.base import LiteFSCommand, command_errors, require
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.catalog import Catalog
 
-_FILES = DIRECTORIES_DATABASE.name
+_FILES = DIRECTORIES_DATABASE.name  # the database of the shared directories
+_EMPTY_SIZE = 1  # pages of a database without tables
 _PAUSE = 0.5  # seconds
 
 
@@ -51,6 +52,12 @@ class _NoTables(BackupError):
 
 class Command(LiteFSCommand):
     help = "Restores the backup into each database that has no tables. On a replica, waits for the primary to do it."
+
+    # `handle` sets these first, and nothing changes them. In all methods, `file` is the file name of a database.
+    _settings: LiteFSSettings
+    _url: str  # of the site's backup
+    _moment: float | None  # the Unix time to restore; None for the newest state
+    _configured: dict[str, DatabaseWrapper]  # the databases in DATABASES, by file; any other is an *added* one
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--at", metavar="TIME", help="Like '2026-12-24 17:59:30'. Default: the newest state.")
@@ -87,7 +94,6 @@ class Command(LiteFSCommand):
         """Restore the added databases. Fail before any change if one database lacks the moment."""
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup.discovery import find_added, why_absent
-        from litefs_django._litefs.backup.plan import plan
         from litefs_django._litefs.backup.store import in_parallel
 
         def find_absence(file: str) -> str:
@@ -95,28 +101,41 @@ class Command(LiteFSCommand):
                 return why_absent(self._open_and_grant(file), self._moment, self._settings.backup_keep)
 
         found = find_added(self._url, self._configured)
-        added = [file for file in found if not self._is_done(file)]
+        pending = [file for file in found if not self._is_done(file)]
+        # An earlier start may have created the shared directories, so they can look done without being restored.
         with _errors_of(_FILES):
             files_backup = self._find_pending_files() if _FILES in found else None
-        if not added and files_backup is None:
+        if not pending and files_backup is None:
             return
-        if added:
-            self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
-        has_rows = False
-        for file in self._configured:
-            if self._claim_backup(file):
-                plan(self._open_and_grant(file), self._moment)  # fails if the backup lacks the moment
-                has_rows = True
+        if pending:
+            self.log(f"The primary first restores the databases that are not in DATABASES ({len(pending)}).")
+
+        # Check all backups.
+        has_rows = self._check_configured_backups()
         if not has_rows:  # a site without tables keeps its files
             files_backup = None
-        others = [file for file in added if file != _FILES or files_backup is None]
-        absences = dict(zip(others, in_parallel(find_absence, others), strict=True))
+        if files_backup is not None:
+            pending = [file for file in pending if file != _FILES]
+        absences = dict(zip(pending, in_parallel(find_absence, pending), strict=True))
+
+        # Only now change the databases.
         if files_backup is not None:
             with _errors_of(_FILES):
                 self._recover_files(files_backup)
         for file, absence in absences.items():
             with _errors_of(file):
                 self._recover_added(file, absence)
+
+    def _check_configured_backups(self) -> bool:
+        """Return True if a database in DATABASES has data to restore. Raise NotInBackup if one lacks the moment."""
+        from litefs_django._litefs.backup.plan import plan
+
+        has_rows = False
+        for file in self._configured:
+            if self._claim_backup(file):
+                plan(self._open_and_grant(file), self._moment)
+                has_rows = True
+        return has_rows
 
     def _find_pending_files(self) -> Catalog | None:
         """Return the shared directories' backup if another cluster may have written it, and it is not restored."""
@@ -127,6 +146,7 @@ class Command(LiteFSCommand):
         if catalog.mark is None or catalog.mark.cluster == (read_cluster_id(self._settings.data_path) or ""):
             return None
         if NodeRecord(self._settings.data_path, _FILES, catalog.store.url).permit() is not None:
+            # `_recover_files` has finished.
             return None
         return None if why_absent(catalog, self._moment, self._settings.backup_keep) else catalog
 
@@ -171,11 +191,11 @@ class Command(LiteFSCommand):
         """Return once the database has tables that no failover can lose."""
         self._log_if_waiting(database)
         while True:
-            evidence = Evidence(database.database_file)
+            evidence = Evidence(database.database_file)  # it covers the reads that follow
             if _has_tables(database):
                 if not evidence.find_doubt():
                     return
-                self._wait_until_saved(database)
+                self._wait_until_saved(database)  # a failover may remove the tables, so look again afterwards
             elif _wait_until_primary(database, unless=partial(_has_tables, database)):
                 self._restore(database)
 
@@ -185,9 +205,10 @@ class Command(LiteFSCommand):
     def _is_done(self, file: str) -> bool:
         """Return True if this node has the database with more than the schema's page, or its deletion."""
         try:
-            return local_page_count(self._settings.data_path, file) not in (None, 1)
+            pages = local_page_count(self._settings.data_path, file)
         except FileNotFoundError:  # a snapshot has replaced the last transaction's file
             return False
+        return pages is not None and pages != _EMPTY_SIZE
 
     def _open_and_grant(self, file: str) -> Catalog:
         """Return a database's backup, and let this node continue it."""
@@ -216,7 +237,8 @@ class Command(LiteFSCommand):
         if self._moment is not None:
             return True
         with suppress(NotInBackup):
-            return plan(catalog).end.size > 1  # more than the schema's page
+            return plan(catalog).end.size > _EMPTY_SIZE
+        # The newest state cannot be restored. If any data was stored, the restore reports why.
         return bool(catalog.all_snapshots or catalog.store.files(0))
 
     def _log_if_waiting(self, database: DatabaseWrapper) -> None:
@@ -236,6 +258,7 @@ class Command(LiteFSCommand):
 
     def _restore(self, database: DatabaseWrapper, *, replaces: bool = False) -> bool:
         """Import the backup, over existing tables only with `replaces`. Return True if the import has succeeded."""
+        from litefs_django._litefs.backup.litestream_format import SECOND
         from litefs_django._litefs.backup.restore import restore
 
         file = database.database_file.path.name
@@ -244,16 +267,18 @@ class Command(LiteFSCommand):
             with self.progress() as progress:
                 report = partial(progress.step, "Restoring")
                 chosen = restore(open_store(self._url, file), part.path, self._moment, report=report)
-            # litefs_import explains the errors.
+            restored_at = chosen.end.time / SECOND
+            # If SQLite cannot read the copy, litefs_import explains why.
             with suppress(sqlite3.Error), closing(sqlite3.connect(part.path)) as restored:
                 if not copying.table_names(restored.cursor(), "main"):
                     raise _NoTables(f"{file} had no tables at that time.")
             if not (chosen.is_newest and chosen.is_current):
                 self._carry_over_newest(file, part.path)
+            # Ask again, because the download may have taken long.
             if not replaces and _has_tables(database):
                 return False
             if file in (*self._configured, _FILES):
-                self._record_moment(file, chosen.end.time / 1000)
+                self._record_moment(file, restored_at)
             try:
                 call_command("litefs_import", database.database_file.path, part.path, interactive=False, verbosity=0)
             except CommandError:
@@ -261,7 +286,7 @@ class Command(LiteFSCommand):
                     raise
                 self._wait_until_saved(database)
                 return False  # unless it has the import, the next primary repeats it
-        self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
+        self.log(f"Restored {file} as it was after its last transaction at {format_moment(restored_at)}.")
         self.log(f"Any writes that had not reached the backup are lost. {MAY_BE_REUSED}")
         return True
 

@@ -74,7 +74,7 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
 
     No other write comes between the steps, and each leaves the data as it is.
     """
-    buffer = WalBuffer(database.connection, path.parent, progress)
+    buffer = WalBuffer(database.connection, path.parent, progress)  # before the reader, which it must not see
     (page_size,) = database.connection.execute("PRAGMA page_size").fetchone()
     position = partial(database.database_file.mount.position, database.database_file.path.name)
     if database.connection.execute("PRAGMA auto_vacuum").fetchall() != [(0,)]:
@@ -84,7 +84,7 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
         if position() != first:
             raise CopyError("A program such as dbshell has written meanwhile. Run the command again.")
 
-    def steps() -> tuple[int, int]:
+    def steps(reader: DatabaseWrapper) -> tuple[int, int]:
         first = position()
         pages = page_count(database.connection)
         _compact(reader, path, progress)
@@ -94,14 +94,16 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
             check = partial(check_unchanged, first)
             replacing.write_pages(database, path, buffer, progress, label="Writing", check=check)
             if position() == first:
-                return 0, 0  # LiteFS has ignored the commit, so `run` fails. Any statement could checkpoint it.
+                # LiteFS has ignored the commit. Stop, because any statement could copy it from the WAL into the file.
+                # `connection.run` detects this, and raises an error instead of returning these sizes.
+                return 0, 0
             _empty_wal(database, progress)
             _cut_off(database, page_size, used, progress)
         return pages * page_size, page_count(database.connection) * page_size
 
     try:
         with copying.open_reader(database) as reader:
-            sizes: tuple[int, int] = database.connection.run(StatementKind.WRITE, steps)
+            sizes: tuple[int, int] = database.connection.run(StatementKind.WRITE, partial(steps, reader))
     except CommitOutcomeUnknown as error:
         raise CopyError("LiteFS has failed, or this node is no longer the primary. Run the command again.") from error
     return sizes
@@ -143,7 +145,7 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
     stored = file.settings.data_path / "dbs" / name / "database"
     transaction = free_pages.cut_off(stored, page_size, used, position, partial(progress.step, "Shrinking"))
     index = f"{file.path}-shm"
-    is_applying = False
+    is_applying = False  # True while LiteFS may be working on the transaction
     index_size = os.stat(index).st_size
     try:
         _lock(litefs, file, lock, progress)
