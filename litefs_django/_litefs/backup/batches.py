@@ -15,7 +15,7 @@ from litefs_django._litefs.backup.store import MAX_TRANSACTIONS
 from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, Page, file_name, read_header, read_pages
 from litefs_django._litefs.system.paths import exists
 
-# A batch contains about this many bytes of pages, or a single larger transaction.
+# Bytes of pages. A larger transaction is a batch of its own. A batch of smaller ones has at most twice as many.
 _MAX_SIZE = 3 << 20
 
 _Pages = dict[int, bytes]  # by number
@@ -84,7 +84,7 @@ class BatchReader:
         self._ltx = ltx
         self._previous = start  # the last transaction of the last batch
         self._find_break = find_break
-        self._skipped_txid = 0
+        self._skipped_txid = 0  # the last one that was left to a snapshot
 
     @property
     def last_txid(self) -> int:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from http import HTTPStatus
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -31,7 +32,10 @@ logger = logging.getLogger("litefs_django.backup")
 PART_SIZE = 8 << 20  # larger files are sent in parts
 WRITE_INTERVAL = 1.05  # seconds; Cloudflare R2 and Google accept one write a second to a file
 _MAX_PARTS = 1000  # Scaleway's limit; Amazon's is 10,000
-_PAGE = 1000  # files in one answer to a listing, or in one deletion
+_PAGE = 1000  # files in one answer to a listing
+# Files in one deletion. The other services stop at the first missing file, and the group is then deleted one by one.
+_DELETED_AT_ONCE_IN_S3 = 1000
+_DELETED_AT_ONCE = 20
 _SMALL = 256 << 10  # bytes of a request that has the short timeout
 _SHORT_TIMEOUT = 15  # seconds
 _PART_TIMEOUT = 120  # seconds for each PART_SIZE of a larger request
@@ -53,6 +57,12 @@ class _RequestFailed(BackupError):
         super().__init__(message)
         self.status = status
 
+    @property
+    def is_lasting(self) -> bool:
+        """True if the same request would fail again."""
+        is_temporary = self.status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+        return 300 <= self.status < 500 and not is_temporary
+
 
 class Bucket:
     """A Storage. It repeats a read for up to `patience` seconds after an error that may be temporary."""
@@ -60,10 +70,11 @@ class Bucket:
     def __init__(self, url: str, patience: float = 0.0) -> None:
         self._url = url
         self._patience = patience
+        # The next three come from the service's responses.
         self._has_answered = False
-        self._is_sorted: bool | None = None  # Storj lists files in any order
+        self._is_sorted: bool | None = None  # None until a listing has a full page; Storj lists files in any order
         self._sends_checksums = False  # buckets with Object Lock require them, and some services reject them
-        self._clients: dict[tuple[int, bool], ObjectStore] = {}
+        self._clients: dict[tuple[int, bool], ObjectStore] = {}  # by timeout, and use of checksums
         self._client(0)  # raises for an invalid URL
 
     def _client(self, size: int, *, with_checksums: bool = False) -> ObjectStore:
@@ -79,6 +90,7 @@ class Bucket:
         return self._repeating(partial(self._list, directory, f"{directory}/{start}", f"{directory}/{end}"))
 
     def _list(self, directory: str, start: str, end: str) -> list[Entry]:
+        """List only from `start` to `end` if the service sorts its files. Otherwise, list and filter all."""
         found: list[Entry] = []
         offset = start if self._is_sorted and not start.endswith("/") else None
         for page in obstore.list(self._client(0), directory, offset=offset, chunk_size=_PAGE):
@@ -114,8 +126,7 @@ class Bucket:
                     return request()
             except _RequestFailed as error:
                 patience = self._patience if self._has_answered else min(self._patience, _FIRST_PATIENCE)
-                is_lasting = 300 <= error.status < 500 and error.status not in (408, 429)
-                if is_lasting or time.monotonic() >= began + patience:
+                if error.is_lasting or time.monotonic() >= began + patience:
                     raise
                 if not pause:
                     logger.warning("%s. Retrying for %g s.", str(error).rstrip("."), patience)
@@ -132,8 +143,9 @@ class Bucket:
             start += chunk
             if len(start) >= PART_SIZE:
                 parts = chain([bytes(start)], rest)
-                del start
-                return self._write_parts(path, parts, max(PART_SIZE, size // _MAX_PARTS + 1), attributes)
+                del start  # the upload takes long, and must not keep a second copy of this part in memory
+                part_size = max(PART_SIZE, size // _MAX_PARTS + 1)
+                return self._write_parts(path, parts, part_size, attributes)
         return self._write_at_once(path, start, attributes)
 
     def _write_at_once(self, path: str, content: bytearray, attributes: Any) -> None:
@@ -149,7 +161,7 @@ class Bucket:
         try:
             put(with_checksums)
         except _RequestFailed as error:
-            if error.status != 400 or not self._url.startswith("s3:"):
+            if error.status != HTTPStatus.BAD_REQUEST or not self._url.startswith("s3:"):
                 raise
             with suppress(_RequestFailed):
                 return put(not with_checksums)
@@ -193,7 +205,7 @@ class Bucket:
             raise UnfinishedUpload(str(self._as_backup_error(error))) from error
 
     def delete(self, paths: Sequence[str]) -> None:
-        count = _PAGE if self._url.startswith("s3:") else 20  # the others stop at the first file that is missing
+        count = _DELETED_AT_ONCE_IN_S3 if self._url.startswith("s3:") else _DELETED_AT_ONCE
         for at in range(0, len(paths), count):
             group = paths[at : at + count]
             try:
@@ -218,7 +230,7 @@ class Bucket:
         status = int(found[1]) if found else 0
         if path is not None and isinstance(error, FileNotFoundError) and "NoSuchBucket" not in str(error):
             return MissingFile(f"{path} in {self._url} is missing.", path)
-        if path is not None and status == 416:
+        if path is not None and status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
             return DamagedBackup(f"{path} in {self._url} is damaged: it is incomplete.", path)
         return _RequestFailed(f"{self._url}: {_reason(str(error))}", status)
 

@@ -63,7 +63,7 @@ class Catalog:
         self.mark = read_mark(store)  # first, so that the files that it confirms are listed
         self.unusable = {} if unusable is None else unusable
         self._headers: dict[StoredFile, StoredHeader] = {}
-        self._listed: dict[str, StoredFile] = {}
+        self._listed: dict[str, StoredFile] = {}  # by path, because an error names only that (see `watch`)
 
     def avoiding_damage(self, work: Callable[[], T]) -> T:
         """Call `work` until it finds no further damaged file."""
@@ -95,6 +95,7 @@ class Catalog:
                 starts[snapshot.history] = HistoryStart(header.time if header else _NEVER)
         found: list[History] = []
         for number, start in sorted(starts.items()):
+            # The mark has the end of the history that it writes. That of an earlier one is in the start of the next.
             ended = mark if mark is not None and mark.history == number else starts.get(number + 1)
             history = History(number=number, since=start.since)
             if ended is not None:
@@ -204,17 +205,16 @@ def _belongs_to(file: StoredFile, history: History) -> bool:
 
 def connect(last: int, files: Sequence[StoredFile]) -> Iterator[StoredFile]:
     """Yield as few files as possible that continue a database after the TXID `last`."""
-    best = last
+    # Of the files that continue `last`, the candidate reaches furthest. It is final once a file begins too late.
     candidate: StoredFile | None = None
     for file in sorted(files):
         if file.first > last + 1 and candidate is not None:
             yield candidate
-            last = best
+            last = candidate.last
             candidate = None
-        if file.first > last + 1:
+        if file.first > last + 1:  # a gap
             return
-        if file.last > best:
-            best = file.last
+        if file.last > (last if candidate is None else candidate.last):
             candidate = file
     if candidate is not None:
         yield candidate

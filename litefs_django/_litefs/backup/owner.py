@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -21,12 +22,17 @@ from litefs_django._litefs.databases.transaction_files import Page
 logger = logging.getLogger("litefs_django.backup")
 
 _CHECK_INTERVAL = 10.0  # seconds between two looks at the mark during an upload
+_CLAIM_LIFETIME = 3 * HEARTBEAT  # seconds; a rival renews its claim once in each HEARTBEAT
+_NEVER = -math.inf  # as the time of the last mark, this makes the heartbeat due
 
 
 class Owner:
     """Writes into a backup in the name of `mark`. Thread-safe. All methods raise BackupError.
 
     `rival` is a node of this cluster, or of a copy of it, that is a primary too, and wants to write this backup.
+
+    `mark` is replaced as a whole, and only with the lock, so any thread may read it. The lock is also held while the
+    mark is stored, so that an older mark never overwrites a newer one.
     """
 
     def __init__(self, store: BackupStore, mark: Mark) -> None:
@@ -34,8 +40,8 @@ class Owner:
         self.mark = mark
         self.rival: str | None = None
         self._lock = threading.RLock()
-        self._written_at = -HEARTBEAT
-        self._uploads = 0
+        self._written_at = _NEVER  # time.monotonic(); the mark's own `written_at` is a Unix time
+        self._uploads = 0  # running uploads in parts
         self._is_stopped = False
 
     def begin(self) -> None:
@@ -76,14 +82,16 @@ class Owner:
                 self.check()
                 self._write()
             except BaseException:
-                self._written_at = -HEARTBEAT
+                self._written_at = _NEVER
                 raise
         if was_due:
-            claim = read_claim(self.store)
-            if claim and claim.against == self.mark.token and abs(time.time() - claim.at) < 3 * HEARTBEAT:
-                self.rival = claim.node
-            else:
-                self.rival = None
+            self.rival = self._find_rival()
+
+    def _find_rival(self) -> str | None:
+        claim = read_claim(self.store)
+        if claim and claim.against == self.mark.token and abs(time.time() - claim.at) < _CLAIM_LIFETIME:
+            return claim.node
+        return None
 
     def release(self) -> None:
         """Record that this process writes nothing more."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections import deque
@@ -61,12 +62,13 @@ def restore(
         try:
             return catalog.avoiding_damage(partial(_restore, catalog, target, at, history, report))
         except NotInBackup:
-            if history is not None or not _may_follow(catalog, at) or (deadline and time.monotonic() > deadline):
+            has_timed_out = deadline is not None and time.monotonic() > deadline
+            if history is not None or not _may_follow(catalog, at) or has_timed_out:
                 raise
         if deadline is None:
             logger.warning("Waiting up to %g s for the primary to store or confirm this moment.", SILENCE)
             deadline = time.monotonic() + SILENCE
-        report(0, 0)
+        report(0, 0)  # lets the caller end the wait
         time.sleep(1)
 
 
@@ -107,7 +109,9 @@ def read_database(catalog: Catalog, plan: Plan, report: Report, part_size: int =
     is_known = bytearray(size + 1)
     for file in files:
         catalog.watch(file)
-        header, pages = store.open(file, islice(parts, len(range(0, file.size, part_size))))
+        # `parts` has all files, one after the other.
+        part_count = math.ceil(file.size / part_size)
+        header, pages = store.open(file, islice(parts, part_count))
         catalog.checked(file, header)
         for number, page in pages:
             if 0 < number <= size and not is_known[number]:
