@@ -19,10 +19,9 @@ NAME = "backup_status"
 _VERSION = 2
 
 NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3
-UNFINISHED_UPLOAD = (
-    "An upload was cut off. Its parts may remain in the bucket, where they are billed and not listed. Give the bucket "
-    "a lifecycle rule that aborts incomplete multipart uploads"
-)
+UPLOAD_CUT_OFF = "An upload was cut off. Its parts may remain in the bucket, where they are billed and not listed"
+UPLOAD_FIX = "Give the bucket a lifecycle rule that aborts incomplete multipart uploads"
+UNFINISHED_UPLOAD = f"{UPLOAD_CUT_OFF}. {UPLOAD_FIX}"
 
 _UNFINISHED_DAYS = 7  # for which such an upload is reported
 _REPLICA_INTERVAL = 10.0  # seconds between two writes while the node is a replica

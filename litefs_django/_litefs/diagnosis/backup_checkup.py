@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.backup.bucket import WRITE_INTERVAL, Bucket, endpoint_variable
 from litefs_django._litefs.backup.errors import BackupError
 from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD, is_recent_upload
+from litefs_django._litefs.backup.status_file import UPLOAD_CUT_OFF, UPLOAD_FIX, is_recent_upload
 from litefs_django._litefs.backup.storage import Storage
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.config.directories import directory_problem
@@ -140,5 +140,4 @@ def _check_owner(store: BackupStore, name: str, cluster_id: str | None) -> Itera
             "Use another URL. To continue with the data in this backup, start empty nodes with litefs_run --restore.",
         )
     if owner is not None and is_recent_upload(owner.unfinished_at):
-        problem, _, fix = UNFINISHED_UPLOAD.rpartition(". ")
-        yield Finding("warning", _SUBJECT, f"{name}: {problem}.", f"{fix}.")
+        yield Finding("warning", _SUBJECT, f"{name}: {UPLOAD_CUT_OFF}.", f"{UPLOAD_FIX}.")

@@ -103,7 +103,7 @@ def _findings() -> Iterator[Finding]:
 
 
 def _findings_while_disabled() -> Iterator[Finding]:
-    errors = _as_findings("settings", check_disabled_node(None))
+    errors = _as_findings("settings", check_disabled_node())
     yield from (replace(finding, level="error") for finding in errors)
     if not errors:
         yield Finding("warning", "settings", disabled_message(), disabled_hint())

@@ -20,6 +20,7 @@ OTHER_TESTS = {
     "_check_written": "test_the_hints_for_files_and_tasks_end_their_problems",
     "_describe": "test_the_line_that_keeps_written_files",
     "_sort_findings": "test_the_line_that_silences_a_check",
+    "_with_shared_uploads": "test_the_line_for_a_missing_media_root",
     "as_replaced_engine W117": "test_the_recipe_for_an_own_engine",
     "check_disabled_node": "test_a_node_with_debug_starts_no_server",
     "check_schedule W131": "test_the_lines_run_the_jobs",
@@ -29,10 +30,9 @@ OTHER_TESTS = {
     "package_warnings": "test_the_hints_for_packages",
     "read": "test_the_hint_for_missing_settings",
     "summarize": "test_the_hints_can_be_pasted_in_their_order",
-    "with_shared_uploads": "test_the_line_for_a_missing_media_root",
 }
 # These have a setting only as an example, or in the code that they edit.
-NO_HINTS = {"_first_arguments", "_place_for_options", "without_machines"}
+NO_HINTS = {"_assignments", "_first_arguments", "_place_for_options", "without_machines"}
 
 
 def hints_with_code() -> Iterator[str]:
@@ -50,11 +50,15 @@ def hints_with_code() -> Iterator[str]:
 def _hints_in(function: ast.FunctionDef) -> list[str]:
     nodes = list(ast.walk(function))
     calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding"]
-    codes = [call.args[0] for call in calls if len(call.args) + len(call.keywords) > 3]
+    codes = [call.args[0] for call in calls if _has_lines(call)]
     if codes:
         return [f"{function.name} {it.value!s}" if isinstance(it, ast.Constant) else function.name for it in codes]
     texts = [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     return [function.name] if any(map(_ASSIGNMENT.search, texts)) else []
+
+
+def _has_lines(finding: ast.Call) -> bool:
+    return len(finding.args) > 3 or any(keyword.arg == "lines" for keyword in finding.keywords)
 
 
 def test_each_hint_has_a_test() -> None:
