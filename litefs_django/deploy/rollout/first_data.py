@@ -53,6 +53,8 @@ class LocalData:
 
     def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
         """Fill the databases that are empty, and the directories. `directory` is for temporary files."""
+        # First, because an error must come before any data is on the machines.
+        uploads = self._pack_uploads(self.uploads.resolve(), release, directory) if self.uploads else None
         shared = [path for name, path in release.shared.items() if name != MEDIA]  # that one has the uploads
         self.directories.copy_to(cluster, cluster.data_nodes, release, "DIRECTORIES", release.directories, directory)
         self.directories.copy_to(cluster, [primary], release, "SHARED_DIRECTORIES", shared, directory)
@@ -62,9 +64,8 @@ class LocalData:
                 console.note(f"Skipped {path}: the cluster already has data, from its backup or an earlier deploy.")
             else:
                 primary.change("import_data", release.id, alias, data=copy_database(path, directory / "database"))
-        if self.uploads is not None:
-            archive = self._pack_uploads(self.uploads.resolve(), release, directory)
-            primary.change("import_data", release.id, data=archive)
+        if uploads is not None:
+            primary.change("import_data", release.id, data=uploads)
 
     def _pack_uploads(self, root: Path, release: Release, directory: Path) -> Path:
         """Return a tar in `directory`, without private files.
@@ -79,6 +80,8 @@ class LocalData:
         archive = directory / "uploads.tar"
         with _writing_tar(archive, f"The uploads in {root}") as tar:
             for path in _walk(root, is_skipped=lambda path: path in skipped):
+                if path.is_dir():
+                    _refuse_broken_links(child for child in path.iterdir() if child not in skipped)
                 tar.add(path, "." if path == root else f"./{path.relative_to(root).as_posix()}", recursive=False)
         return archive
 
@@ -148,6 +151,13 @@ def _walk(path: Path, is_skipped: Callable[[Path], bool], above: Collection[Path
                 yield from _walk(child, is_skipped, [*above, path.resolve()])
     except OSError as error:
         raise DeployError(f"{path} cannot be read: {error.strerror}. Change its permissions.") from error
+
+
+def _refuse_broken_links(paths: Iterable[Path]) -> None:
+    """Raise DeployError for a link that leads nowhere: it may stand for uploads on a disk that is not mounted."""
+    for path in paths:
+        if path.is_symlink() and not exists(path):
+            raise DeployError(f"The link {path} among the uploads leads nowhere. Restore its target, or remove it.")
 
 
 @contextmanager

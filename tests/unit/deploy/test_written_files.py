@@ -118,7 +118,7 @@ def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
 
 def test_links_among_the_uploads(tmp_path: Path) -> None:
     write(tmp_path, {"media/.env": "an upload", "elsewhere/a": ""})
-    for name, target in {"dangling": "missing", "linked": "../elsewhere", "loop": "loop", "up": ".."}.items():
+    for name, target in {"linked": "../elsewhere", "up": ".."}.items():
         (tmp_path / "media" / name).symlink_to(target)
     site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
     data = first_data.LocalData({}, tmp_path / "media", first_data.LocalDirectories(site, tmp_path, []))
@@ -126,6 +126,19 @@ def test_links_among_the_uploads(tmp_path: Path) -> None:
     data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./.env", "./linked", "./linked/a"]
+
+
+@pytest.mark.parametrize("target", ["../not_mounted", "2023"])
+def test_a_broken_link_among_the_uploads_stops_the_copy(tmp_path: Path, target: str) -> None:
+    write(tmp_path, {"media/pictures/a": ""})
+    (tmp_path / "media/pictures/2023").symlink_to(target)
+    site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
+    directories = first_data.LocalDirectories(site, tmp_path, [])
+    data = first_data.LocalData({"default": tmp_path / "db.sqlite3"}, tmp_path / "media", directories)
+    primary = Mock()
+    with pytest.raises(DeployError, match="pictures/2023 among the uploads leads nowhere"):
+        data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
+    assert primary.mock_calls == []
 
 
 def test_an_error_names_the_list_of_its_directory(tmp_path: Path) -> None:
