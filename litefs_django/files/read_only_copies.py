@@ -124,7 +124,7 @@ def _path_of(file: MediaFile) -> Path:
 
 def _file_id(directory: Path) -> int | None:
     """Return the primary key of a copy's file; None for a copy of another site, or one of format 5."""
-    found = re.match(rf"{_site()}-([0-9]+)-", directory.name)
+    found = re.match(rf"{_site()}-([1-9][0-9]*)-", directory.name)
     return int(found[1]) if found else None
 
 

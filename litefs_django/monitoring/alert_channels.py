@@ -87,12 +87,15 @@ def send_mail(subject: str, body: str) -> SendResult:
     return SendResult()
 
 
-def _is_smtp_rejection(error: Exception) -> bool:
+def _is_smtp_rejection(error: BaseException) -> bool:
     import smtplib  # the system checks load this module in each process, and do not need that one
 
     if isinstance(error, smtplib.SMTPResponseException):
         return 400 <= error.smtp_code < 600  # the code is -1 if the reply is not SMTP
-    return isinstance(error, smtplib.SMTPRecipientsRefused)
+    if isinstance(error, smtplib.SMTPRecipientsRefused):
+        return True
+    # Another backend may wrap smtplib's error.
+    return error.__cause__ is not None and _is_smtp_rejection(error.__cause__)
 
 
 @contextmanager

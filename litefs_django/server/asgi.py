@@ -281,6 +281,7 @@ class _Response:
     def close(self) -> None:
         if self._download is not None:
             self._download.close()
+            self._download = None  # it refers to this object, which is then freed at once
 
     def _begin(self, raw_headers: list[tuple[bytes, bytes]]) -> None:
         headers = [(force_str(name, "latin-1"), force_str(value, "latin-1")) for name, value in raw_headers]

@@ -71,8 +71,9 @@ class Job:
     Each second, `advance` may start a *step* in `storing`. A step takes over the backup if necessary, and stores the
     new transactions. The maintenance runs beside it, in `maintaining`.
 
-    A job has no lock. While a step runs, only that step changes the job; otherwise only `advance` and `finish` do.
-    Other threads may find `_ownership` replaced at any time, so they read it once.
+    A job has no lock. While a step runs, only that step changes the job, except that `advance` may start the next run
+    of the maintenance. Otherwise, only `advance` and `finish` change it. Other threads may find `_ownership` replaced
+    at any time, so they read it once.
     """
 
     def __init__(self, name: str, shared: Shared, storing: Executor, maintaining: Executor, leader: Job | None) -> None:

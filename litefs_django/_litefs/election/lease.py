@@ -88,7 +88,7 @@ class LeaseService:
     on_grant: Callable[[int], None] = lambda grant: None  # gets this node's grant, or 0, before each `publish_deadline`
 
     def __post_init__(self) -> None:
-        # The lease whose deadline is in the node file. The state may have ended it since, which `local_lease` checks.
+        # The last confirmed lease, until `on_change` finds that it has ended, and clears its deadline.
         self.published_lease: LocalLease | None = None
         self._holder: tuple[str, int] | None = None  # node and grant at the last call of `on_change`
         self._has_caught_up = False  # False while this new process may still be applying past grants

@@ -49,10 +49,10 @@ def read_exiting_workers(path: Path, release: Path) -> list[str]:
         # The site's user owns the file. Root must neither follow a link, nor wait for a pipe.
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             faults = json.loads(file.read(_MAX_SIZE)).get(release.name, ())
-        return [message for message, expires in faults if time.monotonic() < expires]
+        return [str(message) for message, expires in faults if time.monotonic() < expires]
     except FileNotFoundError:
         return []
-    except (OSError, ValueError, TypeError, AttributeError):
+    except (OSError, ValueError, TypeError, AttributeError, RecursionError):
         return [f"The record of the workers' exits is unreadable: {path}"]
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.errors import DeployError
 
 
 class Listener(NamedTuple):
@@ -26,8 +27,12 @@ class Retired(NamedTuple):
 
     @classmethod
     def parse(cls, word: str) -> Retired:
-        name, address, generation = word.split(",")
-        return cls(name, address, int(generation))
+        try:
+            name, address, generation = word.split(",")
+            return cls(name, address, int(generation))
+        except ValueError:
+            fix = "Write it as NAME,ADDRESS,GENERATION, or copy the file from another machine."
+            raise DeployError(f"A machine's /etc/litefs-site/retired has the damaged entry {word!r}. {fix}") from None
 
     def as_word(self) -> str:
         return f"{self.name},{self.address},{self.generation}"

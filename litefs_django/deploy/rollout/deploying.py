@@ -189,7 +189,7 @@ class Rollout:
     def _store_intent(self) -> None:
         self._cluster.store_intent(self._history.plan(self._release.id, generation=self._cluster.next_generation()))
 
-    def _start_nodes(self, *, is_upgrade: bool = False) -> None:
+    def _start_nodes(self, *, is_upgrade: bool) -> None:
         """Start the nodes if there is no primary, and check the data that they have or restore."""
         cluster = self._cluster
         console = self._console

@@ -49,7 +49,8 @@ class Cycle(Watch):
         self._survey = survey
         self._switchovers = switchovers
 
-        # The threads of the control socket set these. Each change makes `_update_survey` ask the other nodes again.
+        # The threads of the control socket set these, and `_record_role` resets the first. Each change
+        # makes `_update_survey` ask the other nodes again.
         self.chosen_at: float | None = None  # when an admin chose this node, until it loses the role
         self.migrated_at: float | None = None  # nodes that have run since then lack this one's migrations
 

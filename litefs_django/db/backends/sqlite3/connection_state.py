@@ -33,7 +33,7 @@ _REPEATABLE = {"cache_spill", "case_sensitive_like", "secure_delete", *_REVERSIB
 _CUSTOMIZING = {StatementKind.ATTACH, StatementKind.WRITE}
 
 _TOTAL_CHANGES: Any = sqlite3.Connection.total_changes
-# SQLite has no function that sets last_insert_rowid() or changes(). So this script inserts a row with that rowid, and
+# Python's sqlite3 cannot set last_insert_rowid() or changes(). So this script inserts a row with that rowid, and
 # then changes it that many times. An attached database leaves no trace, unlike a temporary table.
 _SET_COUNTERS = """
     ATTACH ':memory:' AS litefs_counters;
