@@ -304,8 +304,9 @@ def test_a_repair_with_an_older_checkout(
     cluster = deployed(primary="")
     monkeypatch.setattr(deploying, "start_nodes", lambda *_, **__: setattr(cluster, "status", deployed().status))
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
+    rollout = Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())._start_nodes()
+        rollout._start_nodes(is_upgrade=False)
 
 
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_path: Path) -> None:
@@ -313,8 +314,9 @@ def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_pat
     machine: Any = cluster.machines[0]
     machine.facts = Facts(generation=1, current="older", previous="a", last_served="a")
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
+    rollout = Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
-        Rollout(cluster, QUIET, tmp_path, Mock(release=Mock(id="older"), backup=None), Choices())._start_nodes()
+        rollout._start_nodes(is_upgrade=False)
     assert machine.task.call_args.args == ("a", "plan_way_back")
 
 

@@ -151,4 +151,4 @@ def test_only_a_witness_has_survived() -> None:
     rollout = rollout_for({"later": ["shop.0002"]}, is_interactive=False)
     rollout._current = "that of the witness"
     with pytest.raises(DeployError, match=r"lacks: shop\.0002"):
-        rollout._start_nodes()
+        rollout._start_nodes(is_upgrade=False)
