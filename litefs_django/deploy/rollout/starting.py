@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from contextlib import suppress
 
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
@@ -53,7 +52,7 @@ def start_nodes(
         cluster.each(start, stopped.union(survivors))
         try:
             if survivors:
-                _accept_data_loss(cluster, survivors)
+                _accept_data_loss(cluster, console, survivors)
             cluster.wait_until_healthy(cluster.machines if is_new_cluster else [], _ELECTION_TIMEOUT)
             _wait_for_restore(cluster, console)
         except DeployError as error:
@@ -97,18 +96,22 @@ def _try_restart(machine: Machine) -> bool:
     return not has_crashed
 
 
-def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:
+def _accept_data_loss(cluster: Cluster, console: Console, survivors: list[Machine]) -> None:
     """Wait for an election. If it fails, because no node has all writes, promote the one with the most."""
+    errors = []
 
     def promote() -> bool:
         if cluster.primary is None and all(machine in cluster.running for machine in survivors):
-            # This fails while the nodes do not vote yet.
-            with suppress(DeployError):
+            try:
                 cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
+            except DeployError as error:  # the nodes may not vote yet
+                errors.append(error)
         return cluster.poll_health([])
 
-    if not wait_for(lambda: cluster.poll_health([]), _USUAL_ELECTION):
-        wait_for(promote, _ELECTION_TIMEOUT)
+    if wait_for(lambda: cluster.poll_health([]), _USUAL_ELECTION):
+        return
+    if not wait_for(promote, _ELECTION_TIMEOUT) and errors:
+        console.note(f"Warning: no node could be promoted. {errors[-1]}")
 
 
 def _wait_for_restore(cluster: Cluster, console: Console) -> None:

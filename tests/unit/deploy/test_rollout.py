@@ -18,7 +18,7 @@ from litefs_django.deploy.machines import certificates
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.rollout import final_check
+from litefs_django.deploy.rollout import final_check, starting
 from litefs_django.deploy.rollout.rebuilding import refuse_unless_new_site
 from litefs_django.deploy.rollout.switching import Switch, can_forward_page
 from tests.support.machine import ROOT
@@ -42,6 +42,19 @@ def test_replicas_need_the_primary_for_the_page(server: str, caddy: bytes, statu
     )
     cluster = Mock(primary=primary, data_nodes=[primary, Mock()])
     assert can_forward_page(cluster, Mock(domain="site.test", check_path="/")) == can_forward
+
+
+@pytest.mark.parametrize("gets_primary", [False, True])
+def test_only_a_promotion_that_keeps_failing_is_reported(gets_primary: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(starting, "_USUAL_ELECTION", 0)
+    monkeypatch.setattr(starting, "_ELECTION_TIMEOUT", 0)
+    survivor = Mock(manage=Mock(side_effect=DeployError("The disk is full.")))
+    cluster = Mock(primary=None, running=[survivor], successor=lambda machines: survivor)
+    cluster.poll_health.side_effect = [False, gets_primary]
+    console = Mock()
+    starting._accept_data_loss(cluster, console, [survivor])
+    notes = [call.args[0] for call in console.note.call_args_list]
+    assert notes == ([] if gets_primary else ["Warning: no node could be promoted. The disk is full."])
 
 
 def test_the_primary_gets_the_first_request() -> None:
