@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -13,6 +15,16 @@ from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.installing import page_arguments
 from litefs_django.deploy.rollout.switching import can_forward_page
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Result:
+    """The result of the task `trial` on one machine, in on_machine/tasks.py."""
+
+    is_migrated: bool
+    has_later_migrations: bool  # True if the databases have migrations that the release lacks
+    flaws: dict[str, str]  # of the page
+    unshared: tuple[dict[str, Any], ...] = ()
 
 
 class Trial(NamedTuple):
@@ -27,9 +39,9 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         return Trial(needs_rehearsal=False, migrated=[])
     can_forward = can_forward_page(cluster, release)
 
-    def try_on(machine: Machine) -> Any:
+    def try_on(machine: Machine) -> _Result:
         path = release.check_path if can_forward or machine is cluster.primary else ""
-        return machine.task(release.id, "trial", **page_arguments(release) | {"path": path})
+        return from_json(_Result, machine.task(release.id, "trial", **page_arguments(release) | {"path": path}))
 
     with console.step(f"Trying the release on {names(machines)}"):
         try:
@@ -37,13 +49,13 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
         if cluster.primary in found:  # a replica may have got its page from the primary's release
-            health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
+            health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
     if len(cluster.deploy.data_nodes) > 1:
-        for unshared in health.read_unshared(result.get("unshared", ()) for result in found.values()):
+        for unshared in health.read_unshared(result.unshared for result in found.values()):
             console.warn_once(unshared.describe(layout.SETTINGS_FILE))
-    if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
+    if cluster.primary in found and found[cluster.primary].has_later_migrations:
         check_not_older(cluster, console, release, cluster.primary.facts.current)
-    migrated = [machine for machine, result in found.items() if result["is_migrated"]]
+    migrated = [machine for machine, result in found.items() if result.is_migrated]
     if cluster.primary in migrated:
         return Trial(needs_rehearsal=False, migrated=migrated)
     # A primary that needed no trial serves the release already.
