@@ -24,6 +24,7 @@ def change_data(
 ) -> str:
     """Make the call on the primary, and switch all machines as their intent says. Return the call's output.
 
+    Call `Switch.begin` first. It stores the intent, whose generation minus 1 is unused, and is published here.
     `check` runs once nothing writes. If it or the call fails and the data is unchanged, the old release continues.
     """
     intent = cluster.intent

@@ -92,7 +92,8 @@ class Rollout:
         self._finish_moving_uploads()
         self._check_first_data(data)
         self._shipment.dns.hand_over()
-        self._record_key()
+        if self._shipment.backup:
+            rebuilding.record_key(self._cluster, self._console, self._release)
         finish(self._cluster, self._console, self._release, self._shipment.dns)
 
     def _check_data_is_settled(self) -> None:
@@ -307,7 +308,3 @@ class Rollout:
             warnings = [f"{failure}: {error}"]
         for warning in warnings:
             self._console.note(f"Warning: {warning}")
-
-    def _record_key(self) -> None:
-        if self._shipment.backup:
-            rebuilding.record_key(self._cluster, self._console, self._release)

@@ -8,7 +8,6 @@ from typing import Any
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.switching import find_page_problem
 
 
@@ -33,11 +32,13 @@ class History:
             self.deployed = facts.last_served
         else:
             self.deployed = facts.current
+        self.is_rolling_back = last.action == "rollback" and not last.is_done
         self.is_removing = last.removes_machines and not self.is_switched
         # The pins come before the change of the data, and a switch after it.
         self.has_unsettled_data = last.changes_data and is_any_pinned(cluster) and not self.is_switched
         self.good, self.before_good, self.others = self._sort_releases(facts.current, has_failed=has_failed)
-        self.late = _find_behind(cluster, facts.generation) if last.is_done and last.goes_back else []
+        behind = [machine for machine in cluster.machines if 0 < machine.facts.generation < facts.generation]
+        self.late = behind if last.is_done and last.goes_back else []
 
     def _sort_releases(self, current: str, *, has_failed: bool) -> tuple[str, str, list[str]]:
         """Return the values of `good`, `before_good` and `others`."""
@@ -52,6 +53,7 @@ class History:
 
     def _has_target_served(self, *, has_failed: bool) -> bool:
         last = self.last
+        # `last` is unfinished if any copy is, but one copy that is done proves that the target has served.
         if last.is_done or replace(last, is_done=True) in (machine.facts.intent for machine in self._cluster.machines):
             return True
         return self.is_switched and not has_failed and (last.has_good_target or self._serves(last.target))
@@ -81,10 +83,6 @@ class History:
 
 def is_any_pinned(cluster: Cluster) -> bool:
     return any(machine.facts.is_pinned for machine in cluster.machines)
-
-
-def _find_behind(cluster: Cluster, generation: int) -> list[Machine]:
-    return [machine for machine in cluster.machines if 0 < machine.facts.generation < generation]
 
 
 def _guess_intent(cluster: Cluster, facts: Facts) -> Intent:

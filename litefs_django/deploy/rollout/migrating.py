@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from django.template.defaultfilters import filesizeformat
 
+from litefs_django._litefs.config.settings import DEFAULT_FORWARDING_TIMEOUT
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
@@ -21,7 +22,7 @@ from litefs_django.deploy.rollout.holding import can_serve_reads
 from litefs_django.deploy.rollout.installing import page_arguments
 
 _MARGIN = 2  # an estimate can be wrong by this factor
-_LOCK_TIMEOUT = 10.0  # seconds that a write of a running server waits for a transaction, by default
+_LOCK_TIMEOUT = DEFAULT_FORWARDING_TIMEOUT / 2  # seconds; the default of "timeout" in db/backends/sqlite3/base.py
 SHORT_LOCK = 2.0  # seconds; beside a longer transaction, waiting writes would take all threads
 
 

@@ -209,7 +209,7 @@ class Clearance:
             return
         lines = self._cluster.data_nodes[0].ask("explain_times", *schedule.values()).splitlines()
         for (command, when), line in zip(schedule.items(), lines, strict=False):
-            if line.rstrip().endswith(" invalid"):
+            if line.rstrip().endswith(" invalid"):  # `explain_times` in machine.sh adds this word after an error
                 self.refusals.add(
                     f"""LITEFS_DEPLOY["SCHEDULE"]: {when!r} is not a valid time. Use the format of systemd.time(7), """
                     "like 'daily' or 'Mon 04:00'."

@@ -49,10 +49,10 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
         console.note(f"The last rollback or restore has not reached {names(history.late)}. The site keeps its release.")
     if last.action == "rollback" and last.is_done and target != history.good:
         console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
-    is_begun = last.action == "rollback" and not last.is_done
-    OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=replaces_secrets or is_begun)
+    has_consent = replaces_secrets or history.is_rolling_back  # the first run has asked before it stored its intent
+    OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=has_consent)
     is_stored = any(history.deployed in machine.facts.stored for machine in cluster.machines)
-    if is_stored and not is_begun:
+    if is_stored and not history.is_rolling_back:
         present = installing.read_stored(cluster, history.deployed)
         check_sharing(cluster, console, present, installing.read_stored(cluster, target), "Roll back nevertheless")
     release = _Rollback(cluster, console, directory, history).run(links)
@@ -65,10 +65,10 @@ def choose_links(cluster: Cluster, history: History) -> Links:
     last = history.last
     if history.is_removing or (history.has_unsettled_data and last.action != "rollback"):
         raise DeployError("`litefs_deploy rollback` cannot run while another command is unfinished.")
-    if last.action == "rollback" and not last.is_done:
+    if history.is_rolling_back:
         target = last.target
         previous = last.previous
-    elif history.late or history.others:
+    elif history.late or history.others:  # a machine lacks the good release, or a later one has not served
         target = history.good
         previous = history.before_good
     else:
@@ -135,6 +135,7 @@ class _Rollback:
         cluster = self.cluster
         console = self.console
         machines = self.failed.running if self.failed else cluster.machines
+        # Read these first: `start_nodes` may make the target a machine's current release.
         currents = [machine.facts.current for machine in cluster.data_nodes]
         release = installing.install_stored(cluster, console, links.target, self.directory, cluster.deploy.machines)
         if cluster.primary is None:

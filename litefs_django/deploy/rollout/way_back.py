@@ -57,6 +57,7 @@ def compare(
     """Compare the migrations of the `sources` and the target. `currents` are the machines' current releases."""
     known = task(target, "known_migrations")
     way = find_way_back(task, sources, known, target)
+    # A server migrates when it starts, so a current release that does not serve on the primary may still do that.
     starting = set(sources).intersection(currents) - {primary.facts.serving}
     may_migrate = any(set(task(id, "known_migrations")) - set(known) for id in starting)
     return Comparison(way, known, may_migrate)

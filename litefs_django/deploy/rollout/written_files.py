@@ -31,7 +31,7 @@ _KINDS = {
 
 
 class Survey:
-    """The output of `clean` or `survey` in machine.sh: lines with problems, and one with JSON."""
+    """The output of `clean` or `survey` in machine.sh: problems, and the JSON of `survey` in site_files/__main__.py."""
 
     def __init__(self, output: str) -> None:
         lines = [line.partition("=") for line in output.split("\n")]
