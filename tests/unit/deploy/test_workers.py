@@ -40,8 +40,9 @@ def test_exits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, codes: list[int]
 def test_root_follows_no_link_of_the_site(tmp_path: Path) -> None:
     (tmp_path / "other").write_text("{}")
     (tmp_path / "exiting").symlink_to("other")
-    with pytest.raises(OSError, match="symbolic links"):
-        worker_check.read_exiting_workers(tmp_path / "exiting", tmp_path)
+    assert worker_check.read_exiting_workers(tmp_path / "other", tmp_path) == []
+    (fault,) = worker_check.read_exiting_workers(tmp_path / "exiting", tmp_path)
+    assert "unreadable" in fault
 
 
 def test_a_worker_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
