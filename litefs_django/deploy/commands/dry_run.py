@@ -6,7 +6,6 @@ A dry run takes no lock, and without one a machine refuses each change.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -16,7 +15,7 @@ from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import read_settings
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
@@ -44,11 +43,12 @@ def plan_deploy(
     """Yield the plan of a later deploy. `find_pending` compares the release with the applied migrations."""
     yield _describe_switch(release, History(cluster).deployed)
     stops_all = upgrading.must_stop_all(cluster)
-    state = None
-    if cluster.primary:
-        # This deploy may repair a release that does not load.
-        with suppress(DeployError):
-            state = _read_state(cluster.primary)
+    try:
+        state = _read_state(cluster.primary) if cluster.primary else None
+    except Unreachable:
+        raise
+    except DeployError:  # this deploy may repair a release that does not load
+        state = None
     if state is None:
         yield "Migrations and writes: unknown, because no primary can load the deployed release."
     else:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.machines.machine import Machine
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import copy, prepare
 
@@ -47,3 +50,21 @@ def test_plan(
     assert chosen.startswith(world.disks["web1"].current)
     restarted = [step.split()[0] for step in world.log if step.endswith(" restart")]
     assert re.findall(r"(?:web|witness)\d", chosen) == restarted
+
+
+@pytest.mark.parametrize(
+    ("error", "expected_code", "text"),
+    [
+        (Unreachable("web1 is unreachable"), 1, "web1 is unreachable"),
+        (DeployError("On web1: ImportError"), 0, "no primary can load the deployed release"),
+    ],
+)
+def test_a_lost_connection_is_not_blamed_on_the_release(
+    error: DeployError, expected_code: int, text: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    owner = Owner(monkeypatch, tmp_path)
+    world = prepare(owner, 1)
+    monkeypatch.setattr(Machine, "ask_task", Mock(side_effect=error))
+    code, output = owner.run(world, "B --dry-run")
+    assert code == expected_code
+    assert text in output
