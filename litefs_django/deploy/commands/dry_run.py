@@ -6,6 +6,7 @@ A dry run takes no lock, and without one a machine refuses each change.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -26,6 +27,16 @@ from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, r
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 
 _NO_WAIT = "Writes: continue during the switch."
+_ALL_ALIASES = ""  # a key of `applied`, in review/pending.py
+
+
+@dataclass(frozen=True, kw_only=True)
+class _State:
+    """The result of the task `read_state`, in on_machine/tasks.py."""
+
+    applied: dict[str, list[list[str]]]  # the app and the name of each migration, by alias
+    time_zone: str
+    has_backup: bool | None = None  # None if unknown
 
 
 def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None:
@@ -40,7 +51,7 @@ def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None
 def plan_deploy(
     cluster: Cluster, release: Release, lease_ttl: str, find_pending: Callable[..., Any], *, keeps_serving: bool
 ) -> Iterator[str]:
-    """Yield the plan of a later deploy. `find_pending` compares the release with the applied migrations."""
+    """Yield the plan of a later deploy. `find_pending` runs the task in review/pending.py."""
     yield _describe_switch(release, History(cluster).deployed)
     stops_all = upgrading.must_stop_all(cluster)
     try:
@@ -52,15 +63,16 @@ def plan_deploy(
     if state is None:
         yield "Migrations and writes: unknown, because no primary can load the deployed release."
     else:
-        found = find_pending(applied=state["applied"])
-        yield f"Migrations: {', '.join(found['names']) or 'none'}."
+        result = find_pending(applied=state.applied)
+        pending = from_json(migrating.Rehearsal, result)
+        yield f"Migrations: {', '.join(pending.names) or 'none'}."
         if stops_all:
             yield "The deploy first tries the release on a copy of the database, while the site serves."
-        elif found["names"]:
-            yield from _describe_migrating(cluster, from_json(migrating.Rehearsal, found), keeps_serving=keeps_serving)
+        elif pending.names:
+            yield from _describe_migrating(cluster, pending, keeps_serving=keeps_serving)
         else:
             yield _NO_WAIT
-        if found["has_later_migrations"]:
+        if result["has_later_migrations"]:
             yield "Warning: the database has migrations that this release lacks, so the deploy may ask or refuse."
     if stops_all:
         yield f"Warning: {upgrading.describe_stop(cluster)}"
@@ -75,17 +87,17 @@ def _describe_switch(release: Release, deployed: str) -> str:
     return f"Release: {release.id}, in place of {deployed}."
 
 
-def _describe_migrating(cluster: Cluster, found: migrating.Rehearsal, *, keeps_serving: bool) -> Iterator[str]:
+def _describe_migrating(cluster: Cluster, pending: migrating.Rehearsal, *, keeps_serving: bool) -> Iterator[str]:
     # Nothing is measured yet, so the lock counts as short.
-    if found.needs_hold(keeps_serving=keeps_serving):
+    if pending.needs_hold(keeps_serving=keeps_serving):
         yield _describe_hold(cluster)
     elif keeps_serving:
         yield "Writes: continue, except while a migration locks the database."
     else:
         yield f"Writes: continue, unless the rehearsal finds a lock of {migrating.SHORT_LOCK:g} s or more."
     yield "The deploy first tries the migrations on a copy. Only that shows whether they work, and how long they take."
-    if found.obstacles:
-        yield f"Warning: a rollback will not be possible: {'; '.join(found.obstacles)}."
+    if pending.obstacles:
+        yield f"Warning: a rollback will not be possible: {'; '.join(pending.obstacles)}."
 
 
 def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
@@ -124,9 +136,9 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
         yield from describe_release(restore.last.target, list(cluster.deploy.machines))
         return
     state = _read_state(restore.primary)
-    zone = ZoneInfo(state["time_zone"])
+    zone = ZoneInfo(state.time_zone)
     moment = format_moment(parse_moment(restore.moment, "restore", local=zone).timestamp(), zone)
-    if not state["has_backup"]:
+    if state.has_backup is False:
         raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
     yield f"Data: as of {moment}. {restore.primary.name} keeps a copy of the present data."
     yield IN_THE_DATA
@@ -158,8 +170,10 @@ def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: l
 
 
 def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up: list[Machine]) -> str:
+    """Predict the choice of `Switch._restart_changed`, in rollout/switching.py."""
+    # That uses the fact `other_lease`, which machine.sh knows only after the switch. So compare the same files here.
+    # As there, a release without the file proves no change.
     running_ttls = {_lease_ttl(machine, machine.facts.started) for machine in changed}
-    # A release without that file gives "", which proves no change.
     if lease_ttl and any(ttl and ttl != lease_ttl for ttl in running_ttls):
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
     if all(switching.can_restart(cluster, up, machine) for machine in changed):
@@ -172,13 +186,11 @@ def _lease_ttl(machine: Machine, release: str) -> str:
     return machine.ask("content", f"{RELEASES}/{release}/lease_ttl")
 
 
-def _read_state(primary: Machine) -> Any:
-    """Return the applied migrations, the time zone, and whether the site has a backup."""
+def _read_state(primary: Machine) -> _State:
     current = primary.facts.current
     if not primary.facts.is_older(current, machine_format=11):
-        return primary.ask_task(current, "read_state")
-    # Machine format 10 and older lack that task. A release that has served has applied all its migrations, and the
-    # restore itself notices a missing backup.
+        return from_json(_State, primary.ask_task(current, "read_state"))
+    # Machine format 10 and older lack that task. A release that has served has applied all its migrations.
     applied = [name.split(".", 1) for name in primary.ask_task(current, "known_migrations")]
     (time_zone,) = read_settings(primary, current, "TIME_ZONE")
-    return {"applied": {"": applied}, "has_backup": True, "time_zone": time_zone}
+    return _State(applied={_ALL_ALIASES: applied}, time_zone=time_zone)

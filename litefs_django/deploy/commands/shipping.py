@@ -72,7 +72,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
 def plan(deployment: Deployment, choices: Choices) -> None:
     """Run the checks of a deploy without the lock, and print its plan."""
     cluster = deployment.cluster
-    clearance = _check(deployment, None, replaces_secrets=True)
+    clearance = _check(deployment, None, replaces_secrets=True)  # so it warns about lost secrets, and does not ask
     builder = clearance.builder
     if builder is not None and deployment.console.verbosity > 1:
         _print_files(deployment, builder)
@@ -93,7 +93,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         lines = _plan_first_deploy(deployment, clearance)
     else:
         release = _pack(deployment, clearance, installing.cluster_secrets(cluster), choices)
-        ttl = builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")
+        ttl = builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")  # as in the release's file "lease_ttl"
         lines = dry_run.plan_deploy(cluster, release, ttl, clearance.find_pending, keeps_serving=choices.keep_serving)
     dry_run.print_plan(cluster, deployment.console, lines)
 
