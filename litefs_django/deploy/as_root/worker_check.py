@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 FIX = 'Read `litefs_deploy logs`. Check LITEFS_DEPLOY["WORKERS"], and that the requirements contain the program.'
 
-_RUNNER = b"-P\0-m\0litefs_django.deploy.on_machine.workers\0"  # the arguments of the workers' parent
+_RUNNER = b"-P\0-m\0litefs_django.deploy.on_machine.workers\0"  # the workers' parent, as in templates/start
 _EXITING_WORKERS = Path("/run/litefs-site/exiting_workers")  # as in layout.py
 _MAX_SIZE = 1 << 20  # bytes of that file
 _STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's pid (proc(5))

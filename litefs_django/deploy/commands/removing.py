@@ -200,6 +200,7 @@ class _Removal:
         installed = [id for id in history.others if id in primary.facts.releases]
         for id in installed:
             if primary.task(id, "plan_way_back", known=known)["names"]:
+                # A rollback refuses to run while a removal is unfinished, so replace that intent.
                 cluster.store_intent(history.plan(id, generation=cluster.next_generation()))
                 raise DeployError(
                     f"The site has a primary again, but saves nothing yet: the database has migrations of release "

@@ -93,6 +93,7 @@ def _check_same_nodes(cluster: Cluster, release: Release) -> None:
         )
     assert cluster.newest is not None
     for machine in cluster.machines:
+        # The manifest does not name the witnesses, but packing/release.py renders no Caddyfile for them.
         is_witness = not cluster.newest.ask("content", f"{RELEASES}/{release.id}/{machine.name}/Caddyfile")
         if machine.is_witness != is_witness:
             raise DeployError(f'{machine.name} must keep its role. Undo the change of LITEFS_DEPLOY["WITNESSES"].')

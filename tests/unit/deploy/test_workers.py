@@ -45,6 +45,12 @@ def test_root_follows_no_link_of_the_site(tmp_path: Path) -> None:
     assert "unreadable" in fault
 
 
+def test_the_parent_of_the_workers_is_recognized() -> None:
+    start = Path(layout.__file__).with_name("templates").joinpath("start").read_text()
+    arguments = worker_check._RUNNER.decode().replace("\0", " ").strip()
+    assert f'--on-primary "python {arguments}"' in start
+
+
 def test_a_worker_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_check, "_EXITING_WORKERS", tmp_path / "exiting")
     monkeypatch.setattr(worker_check, "_RUNNER", b"no process has these arguments")
