@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
+from glob import glob
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
@@ -200,9 +201,10 @@ def find_primary(mount_paths: Mapping[str, Path]) -> str | None:
 def descendants(pid: int) -> list[int]:
     """Return the process ids of all child processes, recursively."""
     found: list[int] = []
-    with suppress(OSError):
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            found += [int(child), *descendants(int(child))]
+    for of_thread in glob(f"/proc/{pid}/task/*/children"):  # each thread lists only those that it has started
+        with suppress(OSError):  # the thread has ended
+            for child in Path(of_thread).read_text().split():
+                found += [int(child), *descendants(int(child))]
     return found
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from django.test import override_settings
 
 from litefs_django.deploy.local import disks, findings, log, not_copied
 from litefs_django.deploy.local.local_site import LocalSite
-from litefs_django.deploy.local.nodes import Node
+from litefs_django.deploy.local.nodes import Node, descendants
 from litefs_django.deploy.review.findings import Finding
 from tests.unit.deploy.checkout import FIRST, Checkout
 
@@ -158,3 +159,8 @@ def test_ctrl_c_during_a_check_of_a_node(monkeypatch: pytest.MonkeyPatch) -> Non
     finally:
         node.stop()
     assert not node.is_running()
+
+
+def test_the_descendants_include_a_program_that_a_thread_has_started() -> None:
+    with ThreadPoolExecutor() as pool, pool.submit(subprocess.Popen, ["cat"], stdin=subprocess.PIPE).result() as child:
+        assert child.pid in descendants(os.getpid())
