@@ -154,11 +154,13 @@ class _Cluster:
         ignore_signals()
         for node in self._nodes.values():
             node.show = False
-        self._report_written()
-        with suppress(OSError):  # the nodes must also stop on a full disk
-            self._workspace.withdraw()
-        for problem in nodes.stop_all([node for node in self._nodes.values() if node.is_running()]):
-            self._console.note(problem)
+        try:
+            self._report_written()
+        finally:  # the workspace is removed next, also if the output is closed
+            with suppress(OSError):  # the nodes must also stop on a full disk
+                self._workspace.withdraw()
+            for problem in nodes.stop_all([node for node in self._nodes.values() if node.is_running()]):
+                self._console.note(problem)
 
 
 def _reserve_ports(stack: ExitStack) -> list[int]:

@@ -15,7 +15,7 @@ import pytest
 from django.core.files.storage import FileSystemStorage
 from django.test import override_settings
 
-from litefs_django.deploy.local import disks, findings, log, not_copied
+from litefs_django.deploy.local import disks, findings, launcher, log, not_copied
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.nodes import Node, descendants
 from litefs_django.deploy.review.findings import Finding
@@ -164,3 +164,17 @@ def test_ctrl_c_during_a_check_of_a_node(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_the_descendants_include_a_program_that_a_thread_has_started() -> None:
     with ThreadPoolExecutor() as pool, pool.submit(subprocess.Popen, ["cat"], stdin=subprocess.PIPE).result() as child:
         assert child.pid in descendants(os.getpid())
+
+
+def test_the_nodes_stop_although_the_last_report_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fakes stand for a new file on one node, and for a closed pipe as the launcher's output."""
+    monkeypatch.setattr(findings.WrittenFiles, "report", lambda self: "Warning")
+    node = Node("web1", 8001, ["sh", "-c", "exec sleep 60"], [], {})
+    cluster = launcher._Cluster(Mock(), {"web1": node}, Mock(), Mock(note=Mock(side_effect=BrokenPipeError)))
+    node.start()
+    try:
+        with pytest.raises(BrokenPipeError):
+            cluster.stop()
+        assert not node.is_running()
+    finally:
+        node.stop()
