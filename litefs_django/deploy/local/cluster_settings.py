@@ -15,7 +15,7 @@ from litefs_django.deploy import node_settings
 from litefs_django.deploy.isolation import guard, services
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.local.disks import Disk
-from litefs_django.deploy.local.node_description import NodeDescription
+from litefs_django.deploy.local.node_description import NodeDescription, database_name
 
 _default_storage = global_settings.STORAGES["default"]
 
@@ -46,7 +46,7 @@ def _configure_like_a_machine(site: dict[str, Any]) -> None:
     shares_media = _local.place_of_uploads == "directory"
     if shares_media and not site.get("MEDIA_ROOT"):
         site["MEDIA_ROOT"] = _disk.own(_local.media_root)
-    names = {alias: f"{alias}.sqlite3" for alias in _local.databases}
+    names = {alias: database_name(alias) for alias in _local.databases}
     own_databases = site["DATABASES"]
     node_settings.configure_node(site, names, "directory" if shares_media else "database")
     # configure_node() drops the OPTIONS of an ENGINE that it does not recognize. Here, all are SQLite's, and must stay.
@@ -84,7 +84,7 @@ SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None
 
 # In place of Caddy and collectstatic.
 SITE_STATIC_ROOT = _site.get("STATIC_ROOT")
-COMPRESS_ROOT = str(_disk.directory / "static")
+COMPRESS_ROOT = str(_disk.static_root)
 STATIC_ROOT = node_settings.like(SITE_STATIC_ROOT, COMPRESS_ROOT)
 STORAGES = {**_site["STORAGES"], "staticfiles": global_settings.STORAGES["staticfiles"]}
 if _local.place_of_uploads == "disk":

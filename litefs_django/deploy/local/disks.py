@@ -27,6 +27,10 @@ class Disk:
     directory: Path  # that of the node
     places: Sequence[Path]  # the real directories that it has copies of, the project first
 
+    @property
+    def static_root(self) -> Path:
+        return self.directory / "static"
+
     def copy_of(self, real: Path) -> Path:
         return self.directory / "disk" / real.relative_to("/")
 
@@ -64,7 +68,7 @@ class Disk:
         for name in below_static(shared):
             target = self.copy_of(project / STATIC / name)
             target.mkdir(parents=True, exist_ok=True)
-            link = self.directory / "static" / name
+            link = self.static_root / name
             link.parent.mkdir(parents=True, exist_ok=True)
             link.symlink_to(target)
 

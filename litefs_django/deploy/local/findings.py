@@ -26,7 +26,7 @@ from litefs_django.deploy.on_machine.site_files.unshared import (
     find_unshared,
     find_unshared_static,
 )
-from litefs_django.deploy.project.project import Project
+from litefs_django.deploy.project.project import LOGS_AND_CACHES, Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
 from litefs_django.deploy.review.app_checks import check_uploads
 from litefs_django.deploy.review.findings import Finding, listing
@@ -102,7 +102,7 @@ def _check_paths(site: LocalSite, project: Project) -> Iterator[Finding]:
     written = {
         place: path
         for place, path in project.written_paths.items()
-        if not place.startswith(("LOG", "CACHES")) and path.resolve() not in site.storages.values()
+        if not place.startswith(LOGS_AND_CACHES) and path.resolve() not in site.storages.values()
         if not any(map(path.resolve().is_relative_to, site.shared.values()))
     }
     databases = {place: path for place, path in written.items() if project.is_local_data(place)}
@@ -203,4 +203,4 @@ class WrittenFiles:
             # These are shared, have their own findings, or belong to one node on purpose.
             skipped = [disk.copy_of(path) for path in (*site.data_directories, *site.shared.values())]
             yield from find_unshared(disk.copy_of(site.directory), disk.copy_of(site.root), self._since, skipped)
-            yield from find_unshared_static(disk.directory / "static", self._since, collected=static_names())
+            yield from find_unshared_static(disk.static_root, self._since, collected=static_names())

@@ -143,7 +143,7 @@ class _Cluster:
         with delayed_signals():
             if action == "kill" and node.is_running():
                 node.kill()
-                nodes.release_shared(self._workspace.path / node.name / "disk")
+                nodes.release_shared(self._site.disks[node.name].copy_of(Path("/")))
                 self._console.note(f"{node.name} was killed.")
             elif action == "start" and not node.is_running():
                 node.start()

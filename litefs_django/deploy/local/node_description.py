@@ -16,6 +16,10 @@ _VARIABLE = "LITEFS_LOCAL"
 PlaceOfUploads = Literal["directory", "disk", "database"]
 
 
+def database_name(alias: str) -> str:
+    return f"{alias}.sqlite3"
+
+
 @dataclass(frozen=True, kw_only=True)
 class NodeDescription:
     """The values from which cluster_settings.py builds a node's settings. Paths are the real ones, not a node's."""

@@ -26,6 +26,7 @@ from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.system.mount_table import is_mounted, mounts_in, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django._litefs.system.waiting import wait_for
+from litefs_django.deploy.local.node_description import database_name
 
 START_TIMEOUT = 120.0  # seconds
 _STOP_TIMEOUT = 30.0
@@ -172,8 +173,7 @@ class Node:
 
 
 def _has_exited(process: subprocess.Popen[str]) -> bool:
-    """Return True if the process has ended."""
-    # Not with Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns.
+    """Avoid Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns."""
     try:
         return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
     except ChildProcessError:  # it has been waited for
@@ -193,7 +193,7 @@ def find_primary(mount_paths: Mapping[str, Path]) -> str | None:
     """Return the name of the node whose mount is that of the primary."""
     for name, path in mount_paths.items():
         with suppress(MountError):  # its LiteFS is not running
-            if LiteFSMount(path).is_primary("default.sqlite3"):
+            if LiteFSMount(path).is_primary(database_name("default")):
                 return name
     return None
 

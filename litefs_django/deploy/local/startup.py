@@ -17,6 +17,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local import disks, findings, nodes, not_copied
 from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.local.node_description import database_name
 from litefs_django.deploy.local.node_setup import IMPORTED
 from litefs_django.deploy.local.nodes import Node, NodeError
 from litefs_django.deploy.local.preparing import FINDINGS, NOT_UPLOADS
@@ -44,14 +45,14 @@ def _copy(site: LocalSite) -> list[Path]:
     """Copy the databases once, and the files for each node. Return the directories that the nodes can only read."""
     targets = list(site.disks.values())
     for disk in targets:
-        for directory in ("static", "tmp"):
-            (disk.directory / directory).mkdir(parents=True)
+        disk.static_root.mkdir(parents=True)
+        (disk.directory / "tmp").mkdir()  # node_setup.py sets it as TMPDIR
     offline = _offline_directory(site)
     offline.mkdir()
     left_out = [site.workspace]
     for alias, path in local_databases().items():
         if path.is_file():
-            copy_database(path, offline / f"{alias}.sqlite3")
+            copy_database(path, offline / database_name(alias))
         left_out += [Path(f"{path}{suffix}") for suffix in ("", *SQLITE_SUFFIXES)]
     linked = disks.fill(targets, without=left_out, writable=site.data_directories)
     for disk in targets:
@@ -122,7 +123,7 @@ class Startup:
 
     def _start_servers(self) -> Node:
         """Import the databases, let the servers start when all nodes have them, and return the primary."""
-        files = [self._offline / f"{alias}.sqlite3" for alias in local_databases()]
+        files = [self._offline / database_name(alias) for alias in local_databases()]
         if os.path.exists(self._offline / DIRECTORIES_DATABASE.name):
             files.append(self._offline / DIRECTORIES_DATABASE.name)
         for file in files:
