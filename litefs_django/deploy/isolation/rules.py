@@ -35,7 +35,7 @@ class Refusal:
     reason: str  # a clause like "it runs git"
     migration: str  # the one that made the call, or ""
     is_in_settings: bool
-    is_at_start: bool  # makes the same call by a page count as a new refusal
+    is_at_start: bool  # only for equality, so that `refusals` lists the same call again when a page makes it
 
 
 @dataclass(frozen=True)

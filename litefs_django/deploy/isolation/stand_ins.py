@@ -201,7 +201,7 @@ class StandIns:
         return connection
 
     def _own_database(self, name: Any) -> Any:
-        """Return the name of the run's own copy of an outside database, or its own name if it is too large to copy."""
+        """Return the name of the run's copy of an outside database. Return `name` if it is too large to copy."""
         real = real_paths.of_database(name)
         if real is None or self._isolation.may_write(real):
             return name
@@ -219,6 +219,7 @@ class StandIns:
 
     def _authorize(self, action: int, name: str | None, *details: str | None) -> int:
         """Refuse ATTACH and VACUUM INTO of an outside file. SQLite passes no `name` for a parameter."""
+        # That module's `attach` passes its file as a parameter, and only reads it.
         if action != sqlite3.SQLITE_ATTACH or callers.is_called_by("litefs_django.management.copying"):
             return sqlite3.SQLITE_OK
         if name is not None:

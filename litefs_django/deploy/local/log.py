@@ -10,7 +10,7 @@ from litefs_django.deploy.local.workspace import NAMES
 
 # The format of _litefs/supervisor/processes/output.py. The site's server prints its lines as they are.
 _SUPERVISED = re.compile(r"\S+ \S+ (?P<level>[A-Z]+) web\d (?P<process>[\w-]+) \| (?P<text>.*)", re.DOTALL)
-_WORKER_EXIT = re.compile(r"primary-(\d+ exited: .*)")
+_WORKER_EXIT = re.compile(r"primary-(\d+ exited: .*)")  # on_primary.py, beside it, names the workers and logs this
 
 
 def for_developer(line: str) -> str:

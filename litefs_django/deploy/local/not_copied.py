@@ -20,7 +20,8 @@ from litefs_django.deploy.local.local_site import LocalSite
 _SERVICE_URL = re.compile(r"(redis|valkey|sentinel|(py)?amqp|sqs|kafka|nats|mqtt|mongodb|postgres|mysql)[\w+]*://")
 _SERVICE_SETTING = re.compile(r"(RQ_QUEUES|DRAMATIQ_BROKER|ELASTICSEARCH_DSL|\w*REDIS_HOST|\w*SENTRY_DSN)")
 _WITHOUT_SERVER = re.compile(r"locmem|memory|dummy|immediate|file|sqlite|database|diskcache", re.IGNORECASE)
-_ONLY_READ = re.compile("STATIC|TEMPLATE|LOCALE|FIXTURE|CACHES|FILE_UPLOAD_TEMP_DIR|SESSION_FILE_PATH")  # or replaced
+# The nodes only read these paths, or `services.replaced_settings` replaces them.
+_ONLY_READ = re.compile("STATIC|TEMPLATE|LOCALE|FIXTURE|CACHES|FILE_UPLOAD_TEMP_DIR|SESSION_FILE_PATH")
 
 
 def describe(site: LocalSite, linked: Iterable[Path]) -> str:

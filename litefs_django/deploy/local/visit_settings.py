@@ -19,7 +19,7 @@ for _alias, _database in _site["DATABASES"].items():
     if not _database:
         continue
     if not any(kind in _database["ENGINE"] for kind in ("sqlite", "spatialite", "litefs")):
-        raise Isolated(f'it needs the database server of DATABASES["{_alias}"]')
+        raise Isolated(f'it needs the database server of DATABASES["{_alias}"]')  # an obstacle in local_visit.py
     _database["NAME"] = str(Path(os.environ["LITEFS_OFFLINE_PATH"], Path(_database["NAME"]).name))
 
 # A rehearsal replaces all caches. Keep those in a database, which is temporary here.

@@ -37,6 +37,8 @@ _ADMINS = ("admin:index", "wagtailadmin_home", "dashboard:index")  # the last on
 def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[str, Any]:
     """Migrate, import a small directory of `uploads`, and request the page and the admin, without and with a login.
 
+    review/local_visit.py reads the result by these keys:
+
     - `failures`: sentences with a traceback
     - `missing`: each static file that a page lacks, with that page
     - `refused`: each upload that a page shows, but that its visitor may not read, with that page
