@@ -57,7 +57,7 @@ class DeployedSecrets:
     variables: Mapping[str, str]
     replaced: Sequence[str]
     generated_key: str
-    salt: str
+    cluster_secret: str
 
     @classmethod
     def read(cls, machine: Machine, release: Release) -> DeployedSecrets:
@@ -76,10 +76,7 @@ class DeployedSecrets:
         old = self.variables
         removed = [name for name in changed if old.get(name) and not new.get(name)]
         reverted = [name for name in changed if self._digest(name, new.get(name)) in self.replaced]
-        keys = [name for name in changed if name in key_names and new.get(name)]
-        # A new variable changes nothing if it has the key that the site already uses.
-        old_key = old.get("SECRET_KEY", self.generated_key)
-        changed_keys = [name for name in keys if new[name] != old.get(name, old_key)]
+        changed_keys = [name for name in changed if name in key_names and self._is_other_key(name, new.get(name))]
         losses = []
         if removed:
             losses.append(f"remove {', '.join(removed)}")
@@ -92,10 +89,19 @@ class DeployedSecrets:
             )
         return losses
 
+    def _is_other_key(self, name: str, key: str | None) -> bool:
+        """Return True if the site gets another SECRET_KEY by taking `key` from the variable `name`."""
+        if not key:  # prechecks.py refuses an empty key
+            return False
+        if name in self.variables:
+            return key != self.variables[name]
+        # The variable is new, so the site has used the machines' variable SECRET_KEY (litefs_settings.py-tpl).
+        return key != self.variables.get("SECRET_KEY", self.generated_key)
+
     def replaced_after(self, new: Mapping[str, str]) -> list[str]:
         """Return `replaced` for a release with these variables."""
         old = {self._digest(name, value) for name, value in self.variables.items()}
         return sorted(old.union(self.replaced) - {self._digest(name, value) for name, value in new.items()})
 
     def _digest(self, name: str, value: str | None) -> str:
-        return hmac.digest(self.salt.encode(), json.dumps([name, value]).encode(), "sha256").hex()[:16]
+        return hmac.digest(self.cluster_secret.encode(), json.dumps([name, value]).encode(), "sha256").hex()[:16]

@@ -119,10 +119,25 @@ def test_empty_key(checkout: Checkout) -> None:
     ],
 )
 def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> None:
-    deployed = DeployedSecrets({"A": "first"}, [], "generated", "salt")
+    deployed = DeployedSecrets({"A": "first"}, [], "generated", "cluster")
     for _ in range(2):
         deployed = replace(deployed, variables={"A": "second"}, replaced=deployed.replaced_after({"A": "second"}))
     assert [text.partition(",")[0] for text in deployed.losses(new, ["KEY"])] == losses
+
+
+@pytest.mark.parametrize(
+    ("old", "key", "is_changed"),
+    [
+        ({"KEY": "own"}, "own", False),
+        ({"KEY": "own"}, "generated", True),
+        ({"SECRET_KEY": "own"}, "own", False),
+        ({"SECRET_KEY": "own"}, "generated", True),
+        ({}, "", False),
+    ],
+)
+def test_which_key_the_site_has_used(old: dict[str, str], key: str, is_changed: bool) -> None:
+    losses = DeployedSecrets(old, [], "generated", "cluster").losses(old | {"KEY": key}, ["KEY"])
+    assert [text.partition(",")[0] for text in losses] == (["change KEY"] if is_changed else [])
 
 
 @pytest.mark.exhaustive
