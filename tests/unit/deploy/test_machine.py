@@ -103,6 +103,12 @@ def test_the_facts_are_decoded() -> None:
     assert (facts.server_state, facts.server_release) == ("held", "")
 
 
+@pytest.mark.parametrize("entry", ["b,::2", "b,::2,7,8", "b,::2,seven"])
+def test_a_damaged_retired_entry(entry: str) -> None:
+    with pytest.raises(DeployError, match=f"/etc/litefs-site/retired has the damaged entry '{entry}'"):
+        Facts.parse(f"retired=a,::1,6 {entry}")
+
+
 def test_error_of_an_ssh_on_the_machine(machine: Machine) -> None:
     with pytest.raises(DeployError, match="On web1:\npip: Host key"):
         machine.ask("fail", "pip: Host key verification failed.")
