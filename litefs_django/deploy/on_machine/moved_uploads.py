@@ -103,13 +103,9 @@ def _rows() -> Any:
     return model._default_manager.all() if has_table else model._default_manager.none()
 
 
-def _has_mark(store: Store, mark: str) -> bool:
-    return store.query(lambda tree: tree.has_mark(mark))
-
-
 def _copy_markers(store: Store) -> None:
     names = list(_rows().filter(name__startswith=DELETED).values_list("name", flat=True))
-    missing = (name for name in names if not _has_mark(store, name))
+    missing = (name for name in names if not store.has_mark(name))
     while batch := list(islice(missing, _BATCH)):
         store.change("add_marks", batch)
 
