@@ -66,7 +66,7 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
         "RUN_PATH": f"{layout.RUN}/litefs",
         "ALERTS": _alerts(litefs.get("ALERTS") or {}),
     }
-    # A machine that has missed a deploy must not become the primary.
+    # A machine that has missed a deploy must not become the primary. templates/start sets the variable.
     own = litefs.get("LITEFS_YML", {})
     lease = {**own.get("lease", {}), "candidate": "LITEFS_OUTDATED" not in os.environ}
     litefs["LITEFS_YML"] = {**own, "lease": lease}

@@ -123,6 +123,7 @@ def _ssh_ports(machine: Machine) -> set[int]:
 def describe_drop(machine: Machine, caddyfile: str) -> str:
     """Return the problem of a silent port 80, or "" if this public.Caddyfile gets certificates without that port."""
     options = re.findall(r"^\s*(\w+)", caddyfile, re.MULTILINE)
+    # templates/public.Caddyfile disables the challenge on port 443. A site may undo that, or add the one through DNS.
     if "disable_tlsalpn_challenge" not in options or "dns" in options:
         return ""
     return (

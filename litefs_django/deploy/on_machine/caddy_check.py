@@ -71,4 +71,5 @@ class CaddyCheck:
 
 def _is_public(domain: str) -> bool:
     """Return True if Caddy serves the domain to visitors. For a new one, that is the last step of its deploy."""
+    # templates/public.Caddyfile lists these addresses with spaces between them, and without commas.
     return f"https://{domain}" in read_text(layout.PUBLIC_CADDYFILE).split()
