@@ -51,7 +51,7 @@ def _run_module(machine: Machine, release: str, *arguments: str) -> str:
 class DeployedSecrets:
     """The variables of the deployed release, and the SECRET_KEY that the first deploy has generated.
 
-    `replaced` has salted digests of the values that earlier deploys have replaced. They reveal an old file.
+    `replaced` has keyed digests of the values that earlier deploys have replaced. They reveal an old file.
     """
 
     variables: Mapping[str, str]
@@ -75,7 +75,7 @@ class DeployedSecrets:
         changed = self.changed(new)
         old = self.variables
         removed = [name for name in changed if old.get(name) and not new.get(name)]
-        reverted = [name for name in changed if self._digest(name, new.get(name)) in self.replaced]
+        reverted = [name for name in changed if name in new and self._was_replaced(name, new[name])]
         changed_keys = [name for name in changed if name in key_names and self._is_other_key(name, new.get(name))]
         losses = []
         if removed:
@@ -100,8 +100,16 @@ class DeployedSecrets:
 
     def replaced_after(self, new: Mapping[str, str]) -> list[str]:
         """Return `replaced` for a release with these variables."""
-        old = {self._digest(name, value) for name, value in self.variables.items()}
-        return sorted(old.union(self.replaced) - {self._digest(name, value) for name, value in new.items()})
+        return sorted(self._digests(self.variables).union(self.replaced) - self._digests(new))
 
-    def _digest(self, name: str, value: str | None) -> str:
-        return hmac.digest(self.cluster_secret.encode(), json.dumps([name, value]).encode(), "sha256").hex()[:16]
+    def _was_replaced(self, name: str, value: str) -> bool:
+        return not self._digests({name: value}).isdisjoint(self.replaced)
+
+    def _digests(self, variables: Mapping[str, str]) -> set[str]:
+        """Return two digests of each variable. Only the one with `generated_key` outlasts change-cluster-secret.
+
+        Format 7 and older store and find only the other one, so that command makes their entries useless.
+        """
+        keys = (self.generated_key.encode(), self.cluster_secret.encode())
+        messages = [json.dumps([name, value]).encode() for name, value in variables.items()]
+        return {hmac.digest(key, message, "sha256").hex()[:16] for key in keys for message in messages}

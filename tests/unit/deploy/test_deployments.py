@@ -125,6 +125,20 @@ def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> No
     assert [text.partition(",")[0] for text in deployed.losses(new, ["KEY"])] == losses
 
 
+def test_an_earlier_value_is_known_after_a_change_of_the_cluster_secret() -> None:
+    replaced = DeployedSecrets({"A": "first"}, [], "generated", "cluster").replaced_after({"A": "second"})
+    deployed = DeployedSecrets({"A": "second"}, replaced, "generated", "new cluster")
+    assert deployed.losses({"A": "first"}, []) == ["return A to an earlier value"]
+
+
+def test_digests_of_earlier_versions() -> None:
+    """They store and find only the digest whose key is the cluster's secret."""
+    digest = "eeaf751a2a755142"
+    assert digest in DeployedSecrets({"A": "first"}, [], "generated", "cluster").replaced_after({"A": "second"})
+    deployed = DeployedSecrets({"A": "second"}, [digest], "generated", "cluster")
+    assert deployed.losses({"A": "first"}, []) == ["return A to an earlier value"]
+
+
 @pytest.mark.parametrize(
     ("old", "key", "is_changed"),
     [
