@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import shutil
 import sqlite3
 import time
@@ -134,35 +135,30 @@ class _Executor(WayBack):
         return [(migration, is_backwards) for migration in self.later()]
 
     def migrate(self, targets: Any, plan: Any = None, *args: Any, **kwargs: Any) -> ProjectState:
-        _free_content_types([migration for migration, _ in reversed(plan)])
+        _free_content_types(plan)
         return super().migrate(targets, plan, *args, **kwargs)
 
     def unapply_migration(self, state: ProjectState, migration: Migration, fake: bool = False) -> ProjectState:
         """Unapply it in steps, so that another run continues after an interruption (db/migrating/DESIGN.md)."""
-        operations = migration.operations
         try:
             steps = Steps(migration, self.connection, is_backwards=True)
-            finish = Hook(partial(self._finish, migration, operations))
+            # Only Django's executor gets the copy. The hooks need the migration's own operations.
+            in_steps = copy.copy(migration)
             # Backwards, the last operation runs first.
-            migration.operations = [finish, *steps.wrap(), Hook(steps.check_unchanged)]
-            return super().unapply_migration(state, migration, fake)
+            in_steps.operations = [Hook(partial(self._finish, migration)), *steps.wrap(), Hook(steps.check_unchanged)]
+            return super().unapply_migration(state, in_steps, fake)
         except UncertainMigration as error:
             raise DeployError(str(error)) from error
         except Exception as error:  # the site's code can raise anything
             raise DeployError(f"Unapplying {migration} failed: {type(error).__name__}: {error}") from error
-        finally:
-            migration.operations = operations
 
-    def _finish(
-        self, migration: Migration, operations: Any, schema_editor: BaseDatabaseSchemaEditor, state: ProjectState
-    ) -> None:
+    def _finish(self, migration: Migration, schema_editor: BaseDatabaseSchemaEditor, state: ProjectState) -> None:
         """Remove the migration's records in its transaction. Django would use a second one."""
         run_deferred_sql(schema_editor)
         if not migration.atomic:
             # Django would check only after the following transaction has removed the records.
             self.connection.check_constraints()
         with transaction.atomic(self.connection.alias, savepoint=False):
-            migration.operations = operations
             _rename_permissions(migration, self.connection.alias, state)
             self._remove_records((migration.app_label, migration.name))
             progress.delete(self.connection, str(migration))
@@ -175,19 +171,25 @@ class _Executor(WayBack):
             self._remove_records(tuple(replaced))
 
 
-def _free_content_types(migrations: list[Migration]) -> None:
-    """If a new model has the former name of a renamed one, rename its content type, so that the name is free again."""
+def _free_content_types(plan: list[tuple[Migration, bool]]) -> None:
+    """If a new model has the former name of a renamed one, add an operation that frees the name of its content type.
+
+    Django cannot rename the other content type back while that name is taken. The new model's row stays in the table
+    under an unused name, like the content type of any deleted model.
+    """
     former = set()
-    for migration in migrations:
-        for operation in list(migration.operations):
+    for migration, _ in reversed(plan):  # in the order in which they were applied
+        operations = []
+        for operation in migration.operations:
+            # The command has sent pre_migrate, in which contenttypes adds this operation after each RenameModel.
             if isinstance(operation, RenameContentType):
                 former.add((migration.app_label, operation.old_model))
             elif isinstance(operation, CreateModel) and (migration.app_label, operation.name_lower) in former:
                 name = operation.name_lower
-                # Backwards, this renames the new model's content type to a name that no model has.
-                moving = RenameContentType(migration.app_label, f"{name}_unapplied_{time.time_ns()}", name)
-                migration.operations = list(migration.operations)
-                migration.operations.insert(migration.operations.index(operation), moving)
+                # Backwards, this renames from the second name to the first.
+                operations.append(RenameContentType(migration.app_label, f"{name}_unapplied_{time.time_ns()}", name))
+            operations.append(operation)
+        migration.operations = operations
 
 
 def _rename_permissions(migration: Migration, alias: str, state: ProjectState) -> None:
