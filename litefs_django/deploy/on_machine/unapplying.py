@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+import io
+import logging
 import shutil
 import sqlite3
 import time
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +37,8 @@ from litefs_django.db.migrating.steps import Hook, Steps, UncertainMigration, ru
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.migrations import WayBack, obstacles
+
+logger = logging.getLogger(__name__)
 
 _LOCK_TIMEOUT = 60.0  # seconds
 
@@ -158,7 +162,8 @@ class _Executor(WayBack):
         if not migration.atomic:
             # Django would check only after the following transaction has removed the records.
             self.connection.check_constraints()
-        with transaction.atomic(self.connection.alias, savepoint=False):
+        # A failed inner block would break the transaction, and the schema editor's exit would report only that.
+        with nullcontext() if self.connection.in_atomic_block else transaction.atomic(self.connection.alias):
             _rename_permissions(migration, self.connection.alias, state)
             self._remove_records((migration.app_label, migration.name))
             progress.delete(self.connection, str(migration))
@@ -201,6 +206,12 @@ def _rename_permissions(migration: Migration, alias: str, state: ProjectState) -
 
     if rename := getattr(management, "rename_permissions_after_model_rename", None):
         state.clear_delayed_apps_cache()
-        # Django raises this error if the permissions with the older names still exist.
-        with suppress(RuntimeError):
-            rename(apps.get_app_config(migration.app_label), 0, plan=[(migration, True)], using=alias, apps=state.apps)
+        app = apps.get_app_config(migration.app_label)
+        conflicts = io.StringIO()
+        try:
+            rename(app, verbosity=1, plan=[(migration, True)], using=alias, apps=state.apps, stdout=conflicts)
+        except RuntimeError:
+            # If permissions with the older names exist, Django prints them, renames none, and raises this error.
+            if not conflicts.getvalue():
+                raise
+            logger.warning("Unapplying %s has renamed no permissions:\n%s", migration, conflicts.getvalue())

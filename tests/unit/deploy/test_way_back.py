@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import django
 import pytest
 
 from litefs_django.deploy.rollout import way_back
@@ -192,6 +193,30 @@ def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
     assert set(site.sql(permissions)) >= older
     site.migrate()
     assert (site.sql(model), set(site.sql(permissions))) == (["article"], newer)
+
+
+@pytest.mark.slow
+def test_only_a_conflict_of_permissions_lets_a_rollback_continue(tmp_path: Path) -> None:
+    site = MigratingSite(tmp_path, has_auth=True)
+    site.write("shop.0001", ITEM)
+    site.write("shop.0002", RENAME, "shop.0001")
+    site.migrate()
+    failing_receiver = (
+        "def fail(sender, **kwargs):\n"
+        "    if sender.__name__ == 'Permission': raise RuntimeError('no audit log')\n"
+        "django.db.models.signals.pre_save.connect(fail)"
+    )
+    if django.VERSION < (6, 1):
+        # It renames no permissions.
+        assert not unapply(site, before=failing_receiver)
+        return
+    assert "RuntimeError: no audit log" in unapply(site, before=failing_receiver)
+    assert site.sql(APPLIED) == ["shop.0001", "shop.0002"]
+
+    site.sql("UPDATE auth_permission SET codename = 'add_item' WHERE codename = 'view_thing'")
+    assert not unapply(site, before="import logging; logging.basicConfig(filename='log')")
+    assert site.sql(APPLIED) == ["shop.0001"]
+    assert "'add_thing' to 'add_item'" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.exhaustive
