@@ -12,7 +12,6 @@ from litefs_django.deploy.on_machine.restored_data import find_later_migrations
 if TYPE_CHECKING:
     from litefs_django._litefs.backup.plan import Plan
 
-_TXIDS_PER_HISTORY = 1 << 48  # the backup's TXIDs have the number of the history above LiteFS's own
 _PAUSE = 0.5  # seconds
 _END_OF_SECOND = 0.999  # the backup's times are in milliseconds
 
@@ -38,7 +37,7 @@ def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, o
             # The site had deleted this database.
             continue
         # litefs_import names its copy after the last TXID. If that is the backup's, both have the same data.
-        kept = settings.data_path / "replaced" / f"{name}-{end.last % _TXIDS_PER_HISTORY:016x}"
+        kept = settings.data_path / "replaced" / f"{name}-{end.last:016x}"
         if not kept.is_file():
             unproved.append(name)
         elif name in aliases:
