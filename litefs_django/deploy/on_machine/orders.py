@@ -51,7 +51,7 @@ def read_order(peers: Peers) -> Order:
             # A deploy that has lost this machine goes on to migrate, so old code must not read the mount.
             reader = ReaderSource.FORBIDDEN
         return Order("held", release, generation, reader)
-    has_started_outdated = "LITEFS_OUTDATED" in os.environ
+    has_started_outdated = "LITEFS_OUTDATED" in os.environ  # set by templates/start
     if is_outdated != has_started_outdated:
         # Only a restart changes whether the node can be the primary. systemd starts it again.
         return Order("stopped", release, generation)

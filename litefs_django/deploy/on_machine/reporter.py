@@ -75,10 +75,11 @@ class Reporter:
             loop.wake()
 
     def report_server(self) -> None:
-        """Report the server's state, failing threads, and an unfinished command of litefs_deploy."""
+        """Update layout.PAUSED. Report the server's state, failing threads, and an unfinished litefs_deploy."""
         state, release, is_held, paused_until = self._server
         node = self._config.name
-        # All machines wait at once. A balancer that skipped them would fail the requests.
+        # While this file exists, templates/serving.Caddyfile answers /litefs/serving with 200. All machines wait at
+        # once, so a balancer that skipped them would fail the requests.
         if paused_until is not None and time.monotonic() < paused_until:
             layout.PAUSED.touch()
         else:

@@ -81,7 +81,7 @@ def overdue_runs(commands: Mapping[str, str], node: str) -> Iterator[Problem]:
 def _is_overdue(unit: str, began: int) -> bool:
     if time.time() <= began + _PATIENCE:
         return False
-    timer = (layout.UNITS / f"{unit}.timer").read_text()
+    timer = (layout.UNITS / f"{unit}.timer").read_text()  # from templates/scheduled.timer
     times = re.findall("^OnCalendar=(.+)", timer, re.MULTILINE)
     return any(_next_run(when, began) < time.time() for when in times)
 

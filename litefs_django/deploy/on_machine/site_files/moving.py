@@ -16,6 +16,7 @@ from typing import Any
 SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
 
 _PARTIAL_COPY = ".litefs-partial-copy"
+_SHARED_MOUNT = b" - fuse litefs_directory "  # with SOURCE of _litefs/shared_mounts.py, which the .pyz lacks
 _JOURNAL_NAME = re.compile(f"(?P<database>.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})")
 # From renameat2(2), which Python does not provide.
 _AT_FDCWD = -100
@@ -92,7 +93,7 @@ def _is_shared(directory: Path) -> bool:
     device = directory.stat().st_dev
     with open("/proc/self/mountinfo", "rb") as mounts:
         # The third field is the device, as MAJOR:MINOR (proc(5)).
-        devices = [line.split()[2].decode() for line in mounts if b" - fuse litefs_directory " in line]
+        devices = [line.split()[2].decode() for line in mounts if _SHARED_MOUNT in line]
     return f"{os.major(device)}:{os.minor(device)}" in devices
 
 
