@@ -22,6 +22,7 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import CreateModel, Migration
 from django.db.migrations.exceptions import InconsistentMigrationHistory
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from litefs_django import conf
@@ -184,7 +185,7 @@ def _free_content_types(plan: list[tuple[Migration, bool]]) -> None:
     """
     former = set()
     for migration, _ in reversed(plan):  # in the order in which they were applied
-        operations = []
+        operations: list[Operation] = []
         for operation in migration.operations:
             # The command has sent pre_migrate, in which contenttypes adds this operation after each RenameModel.
             if isinstance(operation, RenameContentType):
