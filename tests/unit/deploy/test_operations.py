@@ -24,6 +24,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
+from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import PythonOrigin, PythonReason, Requirements
 from litefs_django.deploy.rollout import deploying
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
@@ -62,7 +63,23 @@ def test_machines_leave_the_settings() -> None:
     ]
 
 
-def test_machines_leave_a_release(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "entry",
+    [
+        '"web2": ("root@b"),',
+        '(("web2")): (("root@b")),  # old (slow)',
+        '"web2": (\n        "root@"  # a (long) one\n        "b"  # :)\n    ),',
+        '"web2": address("b"),  # :)',
+    ],
+)
+def test_an_entry_leaves_with_its_parentheses(entry: str) -> None:
+    before = 'LITEFS_DEPLOY = ({"MACHINES": {\n    "web1": ("root@a"),  # :(\n'
+    text = f'{before}    {entry}\n}}, "WITNESSES": [("web2")]}})\n'
+    assert without_machines(text, ["web2"]) == f'{before}}}, "WITNESSES": []}})\n'
+
+
+def pack(directory: Path, changes: dict[str, str]) -> dict[str, str]:
+    """Write a release to old.tar, and return its files."""
     fields = dict.fromkeys(("id", "venv", "fingerprint", "domain", "check_path", "packages", "workers", "later"), "a")
     files = {
         "release.json": json.dumps(fields | {"nodes": ["web1", "web2", "web22"], "readers": ["web2"]}),
@@ -70,11 +87,54 @@ def test_machines_leave_a_release(tmp_path: Path) -> None:
         "web1/public.Caddyfile": "reverse_proxy web2.litefs.internal:20205 web22.litefs.internal:20205 {",
         "site/src/litefs_settings.py": SETTINGS,
         "site/Caddyfile": " web2.litefs.internal:20205",
-    }
-    write(tmp_path / "old", files)
-    with tarfile.open(tmp_path / "old.tar", "w") as tar:
+    } | changes
+    write(directory / "old", files)
+    with tarfile.open(directory / "old.tar", "w") as tar:
         for name in files:
-            tar.add(tmp_path / "old" / name, name)
+            tar.add(directory / "old" / name, name)
+    return files
+
+
+def caddyfile_without_web2(directory: Path, text: str) -> str:
+    pack(directory, {"web1/public.Caddyfile": text})
+    copy_without_machines(directory / "old.tar", directory / "new.tar", ["web2"])
+    with tarfile.open(directory / "new.tar") as tar:
+        return tar.extractfile("web1/public.Caddyfile").read().decode()  # type: ignore[union-attr]
+
+
+def test_a_peer_leaves_the_real_template(tmp_path: Path) -> None:
+    leaving = "web2.litefs.internal:20205"
+    staying = ["web22.litefs.internal:20205", "old-web2.litefs.internal:20205"]
+    before = render(tmp_path, "public.Caddyfile", {"peers": [leaving, *staying]})
+    expected = render(tmp_path, "public.Caddyfile", {"peers": staying})
+    # The number of retries stays.
+    assert caddyfile_without_web2(tmp_path, before) == expected.replace("lb_retries 8", "lb_retries 9")
+
+
+@pytest.mark.parametrize("word", ["\t{}", "  {}", " https://{}", ' "{}"'])
+def test_a_peer_leaves_an_own_template(tmp_path: Path, word: str) -> None:
+    leaving = word.format("web2.litefs.internal:20205")
+    staying = word.format("web22.litefs.internal:20205")
+    assert caddyfile_without_web2(tmp_path, f"reverse_proxy{leaving}{staying} {{") == f"reverse_proxy{staying} {{"
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ('A = {"MACHINES": {"web22": "c", "web2": "b"  # old\n, "web1": "a"}}', "would make the settings invalid"),
+        ('A = {"MACHINES": {"web22": "c", **others}}', "so web2 cannot be removed"),
+        ('A = {"MACHINES": {"web22": "c", **others}, "WITNESSES": ["web2"]}', "so web2 cannot be removed"),
+        ('A["MACHINES"]["web22"] = "c"\nB["NODES"]["web2"]["PRIORITY"] = 0', "so web2 cannot be removed"),
+    ],
+)
+def test_a_release_whose_settings_cannot_be_edited(tmp_path: Path, settings: str, message: str) -> None:
+    pack(tmp_path, {"site/src/litefs_settings.py": settings})
+    with pytest.raises(DeployError, match=message):
+        copy_without_machines(tmp_path / "old.tar", tmp_path / "new.tar", ["web2", "web22"])
+
+
+def test_machines_leave_a_release(tmp_path: Path) -> None:
+    files = pack(tmp_path, {})
     release = copy_without_machines(tmp_path / "old.tar", tmp_path / "new.tar", ["web2"])
     assert (release.nodes, release.readers, release.venv) == (["web1", "web22"], [], "a")
     assert "a" not in (release.id, release.fingerprint)
