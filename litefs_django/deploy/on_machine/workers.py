@@ -46,7 +46,7 @@ class Exits:
     def __init__(self, release: Path) -> None:
         self._release = release
         self._recent: dict[str, list[_Exit]] = {}  # by command
-        self._faults: dict[str, tuple[str, float]] = {}  # the message, and the time at which it expires
+        self._faults: dict[str, tuple[str, float]] = {}  # by command: the message, and its monotonic expiry time
 
     def record(self, command: str, code: int) -> None:
         # Do not change this line: the worker_check.py of earlier releases looks for it in the journal.
@@ -65,7 +65,7 @@ class Exits:
 
 
 def served_release() -> Path | None:
-    """Return the server's release, or None while no worker may run."""
+    """Return the release in the status that server.py's `_write_state` writes, or None while no worker may run."""
     status = read_text(layout.SERVER_STATUS)
     if not status:
         return None

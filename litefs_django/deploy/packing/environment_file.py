@@ -41,7 +41,7 @@ def dns_options(path: Path) -> dict[str, str]:
 
 
 def _all_variables(path: Path) -> dict[str, str]:
-    """Return the last value of each name, without the variables that the deploy sets itself."""
+    """Return the last value of each name, without those that templates/run sets or takes from the machine."""
     entries = _entries(path) if exists(path) else ()
     return {entry["name"]: _value(entry) for entry in entries if entry["name"] not in (None, *_RESERVED)}
 

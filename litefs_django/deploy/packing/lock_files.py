@@ -29,7 +29,7 @@ _SELECTION = re.compile(
     r"""|["'](?P<name>[^"']*)["']\s+(?P<not>not\s+)?in\s+(extras|dependency_groups)"""
 )
 _POETRY_GROUPS = ("main", *PRODUCTION)
-_Table = dict[str, Any]  # one package or file, as the lock file describes it
+_Table = dict[str, Any]  # a package or file in a lock file; the readers add pylock.toml's key "index", a URL or path
 
 
 def workspace_lock(member: Pyproject) -> Path | None:

@@ -29,6 +29,7 @@ PLATFORMS = [
     for micro in (0, 99)
     for processor in ("x86_64", "aarch64")
 ]
+SHIPPED_CONSTRAINTS = "-c site/"  # a release has the project in "site"; templates/install matches this text, too
 _ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _INCLUDE = re.compile(r"(?:-(?P<short>[rc])\s*|--(?P<long>requirement|constraint)[=\s]+)(?P<path>(?!https?:)\S.*)")
 # Splits any line. Only the target must be there.
@@ -102,8 +103,7 @@ def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
         if include["short"] == "r" or include["long"] == "requirement":
             yield from read_lines(other, root, seen)
         elif other.is_relative_to(root.resolve()):
-            # In a release, the project is the directory "site" beside the file for pip.
-            yield f"-c site/{other.relative_to(root.resolve()).as_posix()}"
+            yield f"{SHIPPED_CONSTRAINTS}{other.relative_to(root.resolve()).as_posix()}"
         else:
             raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
 
@@ -120,8 +120,8 @@ def _relocate_links(line: str, directory: Path, root: Path) -> str:
 def read_constraints(lines: Iterable[str], root: Path, seen: set[Path]) -> Iterator[str]:
     """Yield the lines of the constraints files that these lines name."""
     for line in lines:
-        if line.startswith("-c site/"):
-            found = list(read_lines(root / line.removeprefix("-c site/"), root, seen))
+        if line.startswith(SHIPPED_CONSTRAINTS):
+            found = list(read_lines(root / line.removeprefix(SHIPPED_CONSTRAINTS), root, seen))
             yield from found
             yield from read_constraints(found, root, seen)
 

@@ -49,11 +49,11 @@ class ProjectFiles:
         self._ask_git(root)
         found = set(self._walk(root, (root.resolve(),), "unless ignored"))
 
-        self.paths = {path for path in found if not self._is_local_data(path)}
+        self.paths = {path for path in found if not self._is_kept_data(path)}
         self.shipped = {path.relative_to(root).as_posix(): path for path in sorted(self.paths)}  # by relative name
         self.shipped_ignored = list(filter(self.is_ignored, self.paths))
 
-    def _is_local_data(self, path: Path) -> bool:
+    def _is_kept_data(self, path: Path) -> bool:
         """Return True for a file in a kept directory that neither git nor INCLUDE names."""
         return path not in self.tracked and path not in self._included and not self._kept.isdisjoint(path.parents)
 

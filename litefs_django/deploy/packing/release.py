@@ -208,6 +208,7 @@ class ReleaseBuilder:
         contents = {
             MANIFEST: json.dumps(asdict(release)).encode(),
             "fingerprint": release.fingerprint.encode(),
+            # `changed_settings.as_text` makes this key. machine.sh compares this file between releases.
             "lease_ttl": site.node_settings.get('LITEFS["LEASE_TTL"]', "").encode(),
             "format": str(layout.MACHINE_FORMAT).encode(),
         } | contents

@@ -70,7 +70,7 @@ class Requirements:
 
     root: Path  # the directory to deploy
     source: str  # the file that names the dependencies, relative to `root`; "" without one
-    lines: list[str]  # for pip
+    lines: list[str]  # exactly those of the release's requirements.txt; `pip_format.relocate` writes their paths
     python: tuple[int, ...]  # the oldest version that can run the site
     python_reason: PythonReason
     constraints: list[str] = field(default_factory=list)
@@ -84,7 +84,7 @@ class Requirements:
     @property
     def uses_project_files(self) -> bool:
         """True if pip reads other files of the project, which may change without these lines."""
-        return any(line.startswith((".", "--find-links .", "-c site/")) for line in self.lines)
+        return any(line.startswith((".", "--find-links .", pip_format.SHIPPED_CONSTRAINTS)) for line in self.lines)
 
     @cached_property
     def _wanted(self) -> list[Requirement]:
@@ -104,7 +104,7 @@ class Requirements:
 
     @property
     def pysyncobj_lines(self) -> list[int]:
-        """The numbers of the lines that require PySyncObj, and if there are any, those of pip's options."""
+        """The line numbers for sed in templates/install: PySyncObj's, and if there are any, those of pip's options."""
         lines = dict(enumerate(self.lines, 1))
         named = {number for number, line in lines.items() if package_name(line) == "pysyncobj"}
         options = {number for number, line in lines.items() if not _INSTALLS.match(line)}

@@ -169,7 +169,6 @@ class Loader:
         return found, [refusal.reason for refusal in isolation.refusals() if refusal.kind in ("service", "file")]
 
     def find_pending(self, **arguments: object) -> dict[str, Any]:
-        """Return the result of the task `find_pending`."""
         return self._run(self._isolation(), _CHECK_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)
 
     def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:

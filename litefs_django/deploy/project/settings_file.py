@@ -161,7 +161,7 @@ def is_default_module(project: Path, module: str) -> bool:
 
 
 def with_shared_uploads(text: str) -> str:
-    """Return the text with uploads="directory" in its call of configure_machine()."""
+    """Return the text with uploads="directory" in its call of configure_machine(), if found. Load it to check."""
     text, count = re.subn(r"""\buploads=(["'])(database|directory)\1""", 'uploads="directory"', text)
     if count:
         return text
