@@ -118,7 +118,10 @@ def _expect(session: Session, records: Sequence[Record]) -> None:
 
 
 def adopt(session: Session, verdicts: Verdicts) -> None:
-    """Give the domain the machines' addresses. Remove the old ones only once the name servers give the new ones."""
+    """Give the domain the machines' addresses. Remove the old ones only once the name servers give the new ones.
+
+    `verdicts` has at least one STEADY address. Only the records and CNAME targets that it has as FORMER are replaced.
+    """
     aliases = [alias for alias in session.list("CNAME") if alias.address in verdicts]
     new = plan.additions(session.records, verdicts)
     note = "The old records could not be restored, so the domain may have no address now"

@@ -68,7 +68,7 @@ def _perform(job: Job, session: Session, verdicts: Verdicts) -> Sequence[Record]
 
 def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
     """Describe the error in one line without secrets, for the log and the site's status."""
-    text = str(error) if isinstance(error, ProviderError) else f"{type(error).__name__}: {error}"
+    text = f"{type(error).__name__}: {error}"
     retry_after = 0
     response = _find_http_response(error)
     if response is not None:
@@ -76,7 +76,9 @@ def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
         header = response.headers.get("Retry-After", "")
         if header.isdecimal():
             retry_after = int(header)
-    if not isinstance(error, ProviderError):  # only our own messages are known to be short and free of secrets
+    if isinstance(error, ProviderError):  # only our own messages are known to be short and free of secrets
+        text = str(error)
+    else:
         words = _without_secrets(text, config).split()
         text = " ".join(words)[:_MAX_ERROR]
     text = ". ".join([text, *getattr(error, "__notes__", ())])

@@ -26,7 +26,7 @@ _CERTIFICATE_INTERVAL = 60.0
 _RECENT = PATIENCE / 2  # without a page from any address for this long, none is blamed
 # A machine that is cut off from the primary shows old pages, and saves nothing.
 _PATH = "/litefs/serving?lag=10s"
-_HOST = f"visit{layout.HOST_SUFFIX}"
+_HOST = f"visit{layout.HOST_SUFFIX}"  # no domain, so the last block of templates/public.Caddyfile answers
 _public_context = cache(ssl.create_default_context)
 
 
