@@ -14,11 +14,12 @@ from django.conf import global_settings
 from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.site import local_uploads
+from litefs_django.deploy.errors import DeployError, SettingsMistake
 from litefs_django.deploy.on_machine.site_files.unshared import adding_line
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.review.findings import Finding, listing
 
-_DEFAULT = 'STORAGES["default"]'
+_DEFAULT = 'STORAGES["default"]'  # also the default storage's key in the result of `disk_storages`
 _ONE_MACHINE_EACH = (
     "Each machine has its own files, so a file that one writes is missing on the others, and no backup has it."
 )
@@ -39,7 +40,7 @@ def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     return adding_line(key, names)
 
 
-def sharing_call(*, media_root: bool = False) -> list[str]:
+def _sharing_call(*, media_root: bool = False) -> list[str]:
     """Return the lines that do what configure_machine() does for shared directories."""
     call = f"share_directories(globals(){', media_root=True' if media_root else ''})"
     return [f"from {node_settings.__name__} import share_directories", call]
@@ -47,7 +48,36 @@ def sharing_call(*, media_root: bool = False) -> list[str]:
 
 def _adding_lines(project: Project, key: str, paths: Iterable[Path]) -> list[str]:
     needs_call = key == "SHARED_DIRECTORIES" and SHARES_MEDIA_ROOT not in project.loaded.values
-    return [adding(project, key, paths), *(sharing_call() if needs_call else ())]
+    return [adding(project, key, paths), *(_sharing_call() if needs_call else ())]
+
+
+def check_directories(project: Project) -> None:
+    """Raise DeployError if a directory cannot be kept or shared as the settings ask."""
+    listed = [("DIRECTORIES", name) for name in project.deploy.directories]
+    listed += [("SHARED_DIRECTORIES", name) for name in project.deploy.shared_directories]
+    for key, name in listed:
+        path = project.path(name)
+        modules = (file for file in project.files.shipped.values() if file.suffix == ".py")
+        has_code = project.directory.is_relative_to(path) or any(path in module.parents for module in modules)
+        if project.root not in path.parents or has_code or os.path.isfile(path):
+            raise DeployError(
+                f'LITEFS_DEPLOY["{key}"]: {name!r} is not valid. Name a directory in {project.root} that '
+                "contains no code."
+            )
+        if key == "DIRECTORIES" and project.shares(path):
+            raise DeployError(
+                f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is in a directory that all machines share. Remove the '
+                "entry: the deploy then shares the files that the machines have there."
+            )
+    if project.shared and SHARES_MEDIA_ROOT not in project.loaded.values:
+        lines = "".join(f"\n\t    {line}" for line in _sharing_call())
+        raise SettingsMistake(f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}')
+    media = project.shared.get(node_settings.MEDIA)
+    if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
+        raise SettingsMistake(
+            f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
+            f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
+        )
 
 
 def check_left_out(project: Project) -> Iterator[Finding]:
@@ -190,7 +220,7 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     lines = _adding_lines(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])
     if can_share:
         if place == _DEFAULT and path == project.path(project.loaded.values.get("MEDIA_ROOT") or ""):
-            lines = sharing_call(media_root=True)
+            lines = _sharing_call(media_root=True)
         return Finding("E101", message, f"Let the machines share this directory. Add to {project.file}:", lines)
     hint = f"Move its files to 'uploads', set the storage's location to that directory, and add to {project.file}:"
     return Finding("E101", message, hint, lines)
@@ -202,7 +232,7 @@ def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Ite
         message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
         hint = "Mount a disk there that all machines share and that the user litefs-site can write to. Or "
         if place == _DEFAULT:
-            lines = ['MEDIA_ROOT = os.path.abspath("media")', *sharing_call(media_root=True)]
+            lines = ['MEDIA_ROOT = os.path.abspath("media")', *_sharing_call(media_root=True)]
             if "STORAGES" in project.loaded.values:
                 lines.insert(1, f"{_DEFAULT} = {json.dumps(global_settings.STORAGES['default'])}")
             yield Finding("E124", message, f"{hint}use a shared directory. For that, add to {project.file}:", lines)

@@ -33,8 +33,8 @@ class Visited:
     assets: Sequence[Finding] = ()  # about the pictures and stylesheets of the pages
 
 
-def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, temporary: Path) -> Visited:
-    """Visit the site with a copy of the owner's databases. Report failures only if empty ones fail, too."""
+def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, copy: Path) -> Visited:
+    """Visit the release in `copy` with the owner's data. Report failures only if empty databases fail, too."""
     if shipped.error or not shipped.values.get("SECRET_KEY"):  # both have their own refusal
         return Visited()
     if "litefs_django.E126" in project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ()):
@@ -43,10 +43,10 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
         return Visited(obstacles=[f"the pages may need the result of {commands[0]!r}."])
     # A migrated database saves time, and has the rows that pages need. But it may belong to another branch.
     files = _small_databases(shipped)
-    visited = _visit(project, loader, temporary, files)
+    visited = _visit(project, loader, copy, files)
     if not files or not visited.findings or visited.repeats_migration:
         return visited
-    empty = _visit(project, loader, temporary, {})
+    empty = _visit(project, loader, copy, {})
     return visited if empty.findings else replace(empty, assets=visited.assets or empty.assets)
 
 
@@ -57,9 +57,9 @@ def _small_databases(shipped: LoadedSettings) -> dict[str, Path]:
     return files if 0 < sum(path.stat().st_size for path in files.values()) < _MAX_SIZE else {}
 
 
-def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str, Path]) -> Visited:
+def _visit(project: Project, loader: Loader, copy: Path, files: Mapping[str, Path]) -> Visited:
     """Run the task `visit_locally` with copies of the databases in `files`. The other databases are empty."""
-    directory = Path(tempfile.mkdtemp(dir=temporary))
+    directory = Path(tempfile.mkdtemp(dir=loader.temporary))
     deploy = project.deploy
     try:
         for name, path in files.items():
@@ -68,12 +68,12 @@ def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str
         found = loader.visit(directory, domain=deploy.domains[0], path=deploy.check_path, uploads=uploads)
     except DeployError as error:
         return Visited(obstacles=[f"without a network, the site fails with: {str(error).splitlines()[-1]}"])
-    if repeated := found.get("repeated"):
+    if repeated := found.get("repeated"):  # `visit_locally` in local/visiting.py describes the keys
         hint = 'See "Migrate several databases" in the manual.'
         return Visited([Finding("E126", repeated, hint)], repeats_migration=True)
     data = "a copy of this computer's database" if files else "an empty database"
     hint = "Correct the site. If only production's data or PACKAGES are missing here, silence this check."
-    texts = (tracebacks.shorten(failure).replace(f"{temporary}/site/", "").strip() for failure in found["failures"])
+    texts = (tracebacks.shorten(failure).replace(f"{copy}/", "").strip() for failure in found["failures"])
     findings = [Finding("E126", f"With {data}, {text}".replace("\n", "\n\t"), hint) for text in texts]
     assets = list(_as_refused(project, found["refused"]))
     if project.is_cluster:

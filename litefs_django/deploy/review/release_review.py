@@ -8,11 +8,9 @@ from pathlib import Path
 
 from litefs_django._litefs.system.json_records import field_values, from_json
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
-from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals, SettingsMistake
-from litefs_django.deploy.node_settings import MEDIA
+from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
 from litefs_django.deploy.packing.import_paths import import_paths
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
@@ -32,7 +30,7 @@ class ReleaseReview:
         self._text = text
         self._environment = environment
         self._temporary = temporary
-        self._copy = temporary / "site"
+        self._copy = temporary / "site"  # where `Loader.for_release` puts the files
         self._import_paths = import_paths(project.directory, project.root)
         module = temporary / "settings"
         module.write_text(text, "utf-8")
@@ -43,7 +41,7 @@ class ReleaseReview:
         # The results of `run`. If the release does not load, `site` and `description` stay None.
         self.site: Site | None = None
         self.description: Description | None = None
-        self.secret_key: str | None = None  # that of the release
+        self.secret_key: str | None = None  # that of the release; None if its settings have none
         self.findings: list[Finding] = []  # without the silenced ones
         self.warnings: list[str] = []  # these cannot stop a deploy
         # From `_describe_and_visit`. The later checks use these also if it has failed halfway.
@@ -53,7 +51,7 @@ class ReleaseReview:
     def run(self, refusals: Refusals, requirements: Requirements | None, *, has_several_processes: bool) -> None:
         """Run as many checks as possible, so that the owner learns of all problems at once."""
         with refusals.collecting():
-            self._check_directories()
+            file_checks.check_directories(self._project)
         with refusals.collecting():
             shipped = self._check_settings(refusals)
             self._describe_and_visit(shipped, requirements, has_several_processes)
@@ -85,7 +83,7 @@ class ReleaseReview:
         self, shipped: LoadedSettings, requirements: Requirements | None, has_several_processes: bool
     ) -> None:
         """Describe and visit the release at the same time: each loads the whole site in a process of its own."""
-        visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._temporary))
+        visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._copy))
         try:
             self.description = self._describe(shipped, has_several_processes)
             if requirements is not None:  # uses the time while the visit still runs
@@ -130,37 +128,6 @@ class ReleaseReview:
             self.findings.append(Finding("W113", message, "Write a requirements.txt."))
         for text in requirements.warnings:
             self.findings.append(Finding("W113", text, "--dry-run -v 2 prints what pip gets."))
-
-    def _check_directories(self) -> None:
-        """Raise DeployError if a directory cannot be kept or shared as the settings ask."""
-        project = self._project
-        listed = [("DIRECTORIES", name) for name in project.deploy.directories]
-        listed += [("SHARED_DIRECTORIES", name) for name in project.deploy.shared_directories]
-        for key, name in listed:
-            path = project.path(name)
-            modules = (file for file in project.files.shipped.values() if file.suffix == ".py")
-            has_code = project.directory.is_relative_to(path) or any(path in module.parents for module in modules)
-            if project.root not in path.parents or has_code or os.path.isfile(path):
-                raise DeployError(
-                    f'LITEFS_DEPLOY["{key}"]: {name!r} is not valid. Name a directory in {project.root} that '
-                    "contains no code."
-                )
-            if key == "DIRECTORIES" and project.shares(path):
-                raise DeployError(
-                    f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is in a directory that all machines share. Remove the '
-                    "entry: the deploy then shares the files that the machines have there."
-                )
-        if project.shared and SHARES_MEDIA_ROOT not in project.loaded.values:
-            lines = "".join(f"\n\t    {line}" for line in file_checks.sharing_call())
-            raise SettingsMistake(
-                f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}'
-            )
-        media = project.shared.get(MEDIA)
-        if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
-            raise SettingsMistake(
-                f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
-                f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
-            )
 
     def _unpack(self) -> Loader:
         """Copy the release, create the directories in which the site writes, and return a loader for the copy."""

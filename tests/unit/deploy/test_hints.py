@@ -178,7 +178,7 @@ CASES = {
             MACHINES: 'WAGTAILDOCS_SERVE_METHOD = "redirect"',
             **WAGTAIL,
         },
-        hints={"_check_directories", "_check_documents E121", "check_foreign_storages E124"},
+        hints={"check_directories", "_check_documents E121", "check_foreign_storages E124"},
         changes="MEDIA_ROOT WAGTAILDOCS_SERVE_METHOD",
     ),
 }
