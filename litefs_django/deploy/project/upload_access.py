@@ -31,6 +31,7 @@ def suggests_everyone() -> bool:
         return False
     path = f"{settings.MEDIA_URL}a.jpg"
     try:
+        # The deploy may not import the app `files`, which is a layer above it (pyproject.toml).
         if settings.MEDIA_URL == "/" or import_string("litefs_django.files.signed_storage.requires_login")():
             return False
         return _is_served_as_static(path) or resolve(path).func is serve

@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from django.core.checks import run_checks
 from litefs_django import conf
 from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.config.settings import AlertsConfig, LiteFSSettings
 from litefs_django._litefs.install.extras import pip_command
 from litefs_django.checks.caches_sessions_uploads import disk_storages, find_caches, is_shared
 from litefs_django.checks.configuration import other_sqlite_files
@@ -79,7 +80,7 @@ def describe(
 
 
 def _online_settings() -> LiteFSSettings:
-    """Return LITEFS as the first machine will read it. In this process, LiteFS is disabled."""
+    """Return LITEFS as the first machine will read it. on_machine/offline_settings.py has saved the values."""
     online = settings.ONLINE_LITEFS  # type: ignore[misc]
     names = {alias: settings.ONLINE_NAMES[alias] for alias in conf.databases()}  # type: ignore[misc]
     first_node = next(iter(online.get("NODES") or ()), "")
@@ -110,7 +111,7 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
     # Caddy serves only a plain path: not another server's URL, and not the whole site.
     is_plain_path = re.fullmatch(r"(/[\w.~-]+)+/", static_url, re.ASCII)
     return SiteSettings(
-        node_settings=as_text(litefs) | mail_checks.alert_settings(litefs.alerts),
+        node_settings=as_text(litefs) | _alert_settings(litefs.alerts),
         run_path=str(litefs.run_path),
         stop_timeout=math.ceil(litefs.stop_timeout),
         extras=["raft", *(name for name, is_used in extras.items() if is_used)],
@@ -127,6 +128,18 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
     )
 
 
+def _alert_settings(alerts: AlertsConfig | None) -> dict[str, str]:
+    """Return Django's settings that alerts use. Alerts are sent by the release with which litefs_run has started."""
+    if not alerts or not (alerts.mail_admins or alerts.urls):
+        return {}
+    own = vars(import_module(layout.SETTINGS_MODULE))
+    names = ["ALLOWED_HOSTS"] if alerts.site is None else []
+    if alerts.mail_admins:
+        names += [name for name in sorted(own) if re.search("^ADMINS$|MAIL", name)]
+    # The text of other objects, such as paths, would differ in each deploy.
+    return {name: json.dumps(own[name], skipkeys=True, default=lambda _: "") for name in names if name in own}
+
+
 def _not_uploads(directories: Iterable[Path | str]) -> list[str]:
     """Return the prefixes in MEDIA_ROOT of these directories, and of the fields with another storage on the disk."""
     media = Path(os.path.abspath(settings.MEDIA_ROOT))
@@ -136,6 +149,7 @@ def _not_uploads(directories: Iterable[Path | str]) -> list[str]:
 
 def _is_in_release(path: Path, copy: Path) -> bool:
     """Return True for a path in or beside the deployed directory, unless it is in the site's home."""
+    # `Loader.for_release` puts HOME beside the copy.
     return path.is_relative_to(copy.parent) and not path.is_relative_to(Path.home())
 
 

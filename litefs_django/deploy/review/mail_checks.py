@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from importlib import import_module
 
 from django.conf import settings
 
 from litefs_django._litefs.config.settings import AlertsConfig
 from litefs_django.checks.uses import mail_sender
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.monitoring.alert_channels import BLOCKED_PORTS, is_rejected_sender
@@ -81,15 +78,3 @@ def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str)
             yield Finding("W114", message, hint, needs_env_file=True)
         else:
             yield Finding("W114", message, f"{hint} First add there:", _ALERTS, needs_env_file=True)
-
-
-def alert_settings(alerts: AlertsConfig | None) -> dict[str, str]:
-    """Return Django's settings that alerts use. Alerts are sent by the release with which litefs_run has started."""
-    if not alerts or not (alerts.mail_admins or alerts.urls):
-        return {}
-    own = vars(import_module(layout.SETTINGS_MODULE))
-    names = ["ALLOWED_HOSTS"] if alerts.site is None else []
-    if alerts.mail_admins:
-        names += [name for name in sorted(own) if re.search("^ADMINS$|MAIL", name)]
-    # The text of other objects, such as paths, would differ in each deploy.
-    return {name: json.dumps(own[name], skipkeys=True, default=lambda _: "") for name in names if name in own}

@@ -21,7 +21,7 @@ from litefs_django.deploy.review.file_checks import adding
 from litefs_django.deploy.review.findings import Finding, listing
 
 _COMPARED = ("DATABASES", "STORAGES", "LITEFS", "WAGTAILDOCS_SERVE_METHOD", *node_settings.HTTPS)
-# Each deployment replaces these values. A comment in litefs_settings.py lists them.
+# The places, as `_differences` spells them, whose values node_settings.py replaces in each deployment.
 _ALWAYS = re.compile(r'DATABASES.*\["NAME"\]|STORAGES\["default"\]\["BACKEND"\]|LITEFS\["ENABLED"\]')
 _LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|")
 _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(:\d+)?(?P<path>/.*)?")
