@@ -30,18 +30,24 @@ from litefs_django.deploy.common.schedule import in_zone, lacks_zone
 from litefs_django.deploy.review.findings import Finding, listing
 
 _DERIVED = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json")  # not the owner's assets
+# By name, because the deploy may not import the app `files`, which is a layer above it (pyproject.toml).
+_DATABASE_STORAGE = "litefs_django.files.storage.DatabaseStorage"
+_SIGNED_STORAGE = "litefs_django.files.signed_storage.SignedStorage"
 
 
 def stores_uploads() -> bool:
     """Return True if the default storage is in the database."""
-    return _default_storage_extends("litefs_django.files.storage")
+    return _backend_extends("default", _DATABASE_STORAGE)
 
 
-def _default_storage_extends(module: str) -> bool:
+def _backend_extends(alias: str, class_path: str) -> bool:
     with suppress(AttributeError, ImportError, KeyError):  # BACKEND may be a function
-        backend = import_string(settings.STORAGES["default"]["BACKEND"])
-        return any(base.__module__ == module for base in backend.__mro__)
+        return _extends(import_string(settings.STORAGES[alias]["BACKEND"]), class_path)
     return False
+
+
+def _extends(kind: type, class_path: str) -> bool:
+    return any(f"{base.__module__}.{base.__name__}" == class_path for base in kind.__mro__)
 
 
 def field_directories() -> Iterator[Path]:
@@ -93,7 +99,7 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     elif deploy.public_uploads is True and not hasattr(settings, SHARES_MEDIA_ROOT):  # an old file's default
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
-    is_signed = _default_storage_extends("litefs_django.files.signed_storage")
+    is_signed = _backend_extends("default", _SIGNED_STORAGE)
     if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or file_fields()):
         message = 'Under MEDIA_URL, only superusers can read uploads and thumbnails that are not in "PUBLIC_UPLOADS".'
         if stores_uploads():
@@ -141,12 +147,14 @@ def _unsigned_prefixes() -> Iterator[str]:
 
 def _check_mixed_storages(file: str) -> Iterator[Finding]:
     """Find storages that use the database, whose files a deploy would move into the shared MEDIA_ROOT."""
-    if not _default_storage_extends(node_settings.SHARED_STORAGE.rpartition(".")[0]):
+    if not _backend_extends("default", node_settings.SHARED_STORAGE):
         return
-    used = {f'STORAGES["{alias}"]': entry.get("BACKEND", "") for alias, entry in settings.STORAGES.items()}
-    used |= {str(field): field.storage.__class__.__module__ for field in file_fields()}
-    modules = ("litefs_django.files.storage", "litefs_django.files.deployed_storage")
-    if places := [place for place, name in used.items() if str(name).startswith(modules)]:
+    places = [str(field) for field in file_fields() if _extends(field.storage.__class__, _DATABASE_STORAGE)]
+    for alias in settings.STORAGES:
+        with suppress(Exception):  # another package's storage may need PACKAGES, which only the machines have
+            if _backend_extends(alias, _DATABASE_STORAGE):
+                places.append(f'STORAGES["{alias}"]')
+    if places:
         message = f"{listing(places)}: the files are in the database, but the default storage is a shared directory."
         yield Finding("E127", message, f'Use the default storage there, or write uploads="database" in {file}.')
 

@@ -6,10 +6,16 @@ import re
 from pathlib import Path
 
 import pytest
+from django.db.models import FileField
 from django.test import override_settings
+from pytest_django import Settings
 
 from litefs_django.deploy.local.disks import Disk
 from litefs_django.deploy.local.preparing import _not_uploads
+from litefs_django.deploy.node_settings import SHARED_STORAGE
+from litefs_django.deploy.review import app_checks
+from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.files.storage import DatabaseStorage
 from tests.support.variants import slow
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
@@ -173,6 +179,27 @@ def test_public_uploads_that_need_a_login(checkout: Checkout, uploads: str) -> N
     print(*(client.get(url).status_code for url in ("/media/a/b", listed, "/media/logos/c", "/media/logos/../a/b")))
     """
     assert checkout.printed_on_machine(START + code) == "302 200 200 404"
+
+
+class OwnStorage(DatabaseStorage):
+    pass
+
+
+@pytest.mark.parametrize("kind", [DatabaseStorage, DeployedStorage, OwnStorage])
+def test_a_storage_in_the_database_beside_a_shared_directory(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, kind: type[DatabaseStorage]
+) -> None:
+    field = FileField(name="scan", storage=kind())
+    monkeypatch.setattr(app_checks, "file_fields", lambda: [field])
+    settings.STORAGES = {
+        "default": {"BACKEND": SHARED_STORAGE},
+        "disk": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
+        "missing": {"BACKEND": "not_installed.Storage"},
+        "own": {"BACKEND": f"{kind.__module__}.{kind.__name__}"},
+    }
+    (finding,) = app_checks._check_mixed_storages("litefs_settings.py")
+    assert finding.code == "E127"
+    assert finding.message.startswith(f'{field}, STORAGES["own"]: ')
 
 
 def test_a_local_node_removes_only_its_own_uploads(tmp_path: Path) -> None:
