@@ -42,33 +42,33 @@ class SupervisorStatus:
     error: str = ""  # why the supervisor has not answered
     hangs: bool = False  # the error is a timeout
     version: str | None = None
-    uptime: float | None = None
+    uptime: float | None = None  # seconds since the supervisor started
     time: float | None = None  # its clock, as Unix time
     stopping: bool = False
     problems: Sequence[Problem] = ()  # found on the node itself; their messages do not name it
     events: Sequence[tuple[float, str]] = ()  # the last lines of the log, with Unix times
 
     serves: bool = False  # LiteFS is mounted
-    synced: bool = False
+    synced: bool = False  # LiteFS is the primary, or has been in sync with one since it started
     role: Literal["primary", "replica"] | None = None
-    primary: str | None = None
-    generation: int | None = None
-    restarts: int | None = None
-    primary_changes: int | None = None
-    seconds_without_primary: float | None = None
+    primary: str | None = None  # this node, or the one that it follows or last tried to follow
+    generation: int | None = None  # grows with each mount; odd while LiteFS is down (system/node_file.py)
+    restarts: int | None = None  # of LiteFS, within `uptime`
+    primary_changes: int | None = None  # that this node has seen within `uptime`
+    seconds_without_primary: float | None = None  # their sum within `uptime`
     unplanned_changes: Sequence[UnplannedChange] = ()  # the last ones that made this node the primary, oldest first
 
     lease: LeaseStatus | None = None  # None without Raft, or if the lease process does not answer
     synchronous_mode: str | None = None
-    refuses_writes: bool = False
+    refuses_writes: bool = False  # this primary lacks the standby that its `synchronous_mode` requires
     is_chosen: bool = False  # an admin has made this node the primary
-    hands_over_in: Mapping[str, float] = field(default_factory=dict)
+    hands_over_in: Mapping[str, float] = field(default_factory=dict)  # seconds until each better node may take over
 
-    positions: Mapping[str, str] = field(default_factory=dict)
-    written_at: float | None = None
-    free_space: int | None = None
-    wanted_space: int = 0
-    damaged: bool = False
+    positions: Mapping[str, str] = field(default_factory=dict)  # by database, as "TXID/checksum"
+    written_at: float | None = None  # when this node got its last transaction, as Unix time by its own clock
+    free_space: int | None = None  # bytes on the disk of DATA_PATH; None if unknown
+    wanted_space: int = 0  # bytes that should be free there (disk.py); 0 if unknown
+    damaged: bool = False  # this node lacks an undamaged copy of a database
     unreplicated: Sequence[UnreplicatedTransactions] = ()
     backup: Mapping[str, Any] | None = None  # the content of backup/status_file.py
     backup_delays: Mapping[str, Delays] = field(default_factory=dict)  # by database, as this node has counted them
@@ -79,7 +79,7 @@ class SupervisorStatus:
     # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
     failing_servers: Mapping[str, str] = field(default_factory=dict)
     overload: Overload = field(default_factory=Overload)
-    orphans_lock: str = ""
+    orphans_lock: str = ""  # the path of the lock that --on-primary commands of an earlier litefs_run still hold
     scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
 
     alerts: Mapping[str, Any] = field(default_factory=dict)  # what was sent (alerts/ledger.py); empty if they are off
