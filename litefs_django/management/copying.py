@@ -39,8 +39,7 @@ from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer
 
 _PAGES_PER_STEP = 4096
-# Bytes. Linux's read-ahead limit on a FUSE mount (mm/readahead.c, force_page_cache_ra).
-_READ_AHEAD = 128 << 10
+_READ_AHEAD = 128 << 10  # bytes; Linux's read-ahead limit on a FUSE mount (mm/readahead.c, force_page_cache_ra)
 
 _SCHEMA = "litefs_copy"  # the name under which a copy is attached
 _MAX_REPORTED = 5  # errors of an integrity check

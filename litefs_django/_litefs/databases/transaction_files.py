@@ -167,8 +167,7 @@ def last_positions(data_path: Path) -> dict[str, Position]:
     for name, files in all_ltx_files(data_path).items():
         file = files.ending(files.last)
         if file is not None:
-            _, last = txids(file.name)
-            positions[name] = Position(last, checksum(file))
+            positions[name] = Position(files.last, checksum(file))
     return positions
 
 
@@ -222,7 +221,28 @@ def checksum_before(path: Path) -> str:
 def continues(content: bytes, position: Position) -> bool:
     """Return True if this LTX file can be applied to a database at this position."""
     _, _, _, _, first, _, _, before, *_ = HEADER.unpack_from(content)
+    return _begins_at(position, first, before)
+
+
+def _begins_at(position: Position, first: int, before: int) -> bool:
+    """Return True if a file with these fields of Header follows the position without a gap, in the same history."""
     return Position(first - 1, f"{before:016x}") == position
+
+
+def apply_transactions(files: LtxFiles, path: Path, begin: Position, end: Position) -> Position:
+    """Write the transactions from `begin` to `end` into a plain database file, up to a gap. Return its new position."""
+    reached = begin
+    with path.open("r+b") as target:
+        for file in reversed(list(files.above(begin.txid))):
+            header = read_header(file)
+            if header.last > end.txid or not _begins_at(reached, header.first, header.before):
+                break
+            for number, page in read_pages(file):
+                target.seek((number - 1) * header.page_size)
+                target.write(page)
+            target.truncate(header.size * header.page_size)
+            reached = Position(header.last, f"{header.after:016x}")
+    return reached
 
 
 def read_header(path: Path) -> Header:

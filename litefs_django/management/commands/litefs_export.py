@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.config.directories import visited_paths
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.transaction_files import LtxFiles, read_header, read_pages
+from litefs_django._litefs.databases.transaction_files import LtxFiles, apply_transactions
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
@@ -21,7 +21,7 @@ from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.command_output import format_size
 from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
-from litefs_django.management.copying import CopyError, begin_snapshot
+from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
@@ -39,22 +39,37 @@ class Command(LiteFSCommand):
         parser.add_argument("file", type=Path, metavar="FILE", help="The copy. Only its owner may read it.")
         add_noinput_argument(parser, "Replace FILE without asking.")
 
-    def handle(self, *, name: str, file: Path, interactive: bool, is_checked: bool = True, **options: Any) -> None:
+    def handle(
+        self,
+        *,
+        name: str,
+        file: Path,
+        interactive: bool,
+        is_checked: bool = True,
+        others: Mapping[str, Path] | None = None,
+        **options: object,
+    ) -> None:
+        files = {copying.find_database(alias): path for alias, path in (others or {}).items()}
         database = copying.find_database(name)
-        if "others" in options:
-            targets = {copying.find_database(alias): path for alias, path in options["others"].items()}
+        files[database] = file
+        targets = {source: _confirm_target(source, path, interactive=interactive) for source, path in files.items()}
+        if others is not None:
             with command_errors("Nothing was exported."), self.progress() as progress:
-                _export_together({**targets, database: file}, progress)
+                _export_together(targets, progress, is_checked=is_checked)
             return
-        with command_errors(f"{file} was not written."):
-            target = _resolve_target(database, file)
-        is_there = exists(target)
-        if is_there and interactive and not confirm(f"{file} exists. Replace it"):
-            raise CommandError(f"{file} was not changed. Choose another name, or replace it with --noinput.")
-        unchanged = f"{file} was not {'changed' if is_there else 'created'}."
+        unchanged = f"{file} was not {'changed' if exists(targets[database]) else 'created'}."
         with command_errors(unchanged), self.progress() as progress:
-            summary = _export(database, target, progress, is_checked=is_checked)
+            summary = _export(database, targets[database], progress, is_checked=is_checked)
         self.log(f"{file}: {summary}")
+
+
+def _confirm_target(database: DatabaseWrapper, file: Path, *, interactive: bool) -> Path:
+    """Return the path for the copy. Raise CommandError if it is unusable, or if the user keeps an existing file."""
+    with command_errors(f"{file} was not written."):
+        target = _resolve_target(database, file)
+    if exists(target) and interactive and not confirm(f"{file} exists. Replace it"):
+        raise CommandError(f"{file} was not changed. Choose another name, or replace it with --noinput.")
+    return target
 
 
 def _resolve_target(database: DatabaseWrapper, file: Path) -> Path:
@@ -92,11 +107,9 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         position = copy_live(database, part.path, progress)
         if position is None:
             copying.read_into_cache(database, progress)  # the copy blocks replication, so it has to be short
-            with copying.open_reader(database) as reader:
-                with _block_commits(database):
-                    source = begin_snapshot(reader)
-                position = source.position
-                copying.copy(source.connection, part.path, progress, "Copying")
+            with _open_snapshots([database]) as snapshots:
+                position = snapshots[database].position
+                copying.copy(snapshots[database].connection, part.path, progress, "Copying")
         checked = "not checked"
         if is_checked:
             progress.step("Checking")
@@ -115,32 +128,36 @@ def _describe_role(lag: float | None) -> str:
     return f"a replica that last heard from its primary {lag:.1f} s before" if lag else "the primary"
 
 
-def _export_together(targets: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress) -> None:
-    """Write checked copies of one moment. The shared directories must be last: a view locks them in atomic()."""
-    with ExitStack() as stack:
-        readers = [stack.enter_context(copying.open_reader(database)) for database in targets]
-        with ExitStack() as locks:
-            for database in targets:
-                locks.enter_context(_block_commits(database))
-            snapshots = list(map(begin_snapshot, readers))
-        for (database, target), snapshot in zip(targets.items(), snapshots, strict=True):
+def _export_together(
+    targets: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress, *, is_checked: bool
+) -> None:
+    """Write copies of one moment. `copy_live` cannot do that, because each of its copies ends at its own moment."""
+    with _open_snapshots(targets) as snapshots:
+        for database, target in targets.items():
             with AtomicFile(target) as part:
-                copying.copy(snapshot.connection, part.path, progress, "Copying")
-                with copying.open_like_site(database, part.path) as (cursor, schema):
-                    copying.check_integrity(cursor, f"The database {database.alias!r}", schema)
+                copying.copy(snapshots[database].connection, part.path, progress, "Copying")
+                if is_checked:
+                    with copying.open_like_site(database, part.path) as (cursor, schema):
+                        copying.check_integrity(cursor, f"The database {database.alias!r}", schema)
                 part.put(target)
 
 
 @contextmanager
-def _block_commits(database: DatabaseWrapper) -> Iterator[None]:
-    """Keep other writers out, so that a snapshot that begins in the block has the right position."""
-    copying.connect(database)
-    with database.cursor() as cursor:
-        cursor.execute("BEGIN IMMEDIATE")
-        try:
-            yield
-        finally:
-            cursor.execute("ROLLBACK")
+def _open_snapshots(databases: Collection[DatabaseWrapper]) -> Iterator[dict[DatabaseWrapper, Snapshot]]:
+    """Yield snapshots of one moment. Other writers are blocked while they begin, so that their positions are right."""
+    # A view that saves a shared file in atomic() has the lock of its own database, and waits for that of the shared
+    # directories. So their database comes last: the opposite order could deadlock.
+    lock_order = sorted(databases, key=lambda database: database.database_file.path.name == DIRECTORIES_DATABASE.name)
+    with ExitStack() as stack:
+        readers = {database: stack.enter_context(copying.open_reader(database)) for database in databases}
+        with ExitStack() as locks:
+            for database in lock_order:
+                copying.connect(database)
+                cursor = locks.enter_context(database.cursor())
+                cursor.execute("BEGIN IMMEDIATE")
+                locks.callback(cursor.execute, "ROLLBACK")
+            snapshots = {database: begin_snapshot(reader) for database, reader in readers.items()}
+        yield snapshots
 
 
 def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> Position | None:
@@ -168,7 +185,7 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
     # LiteFS may be writing another transaction. `begin_snapshot` waits until it is complete.
     with copying.open_reader(database) as reader:
         end = begin_snapshot(reader).position
-    if _apply(LtxFiles(directory / "ltx"), path, begin, end) != end:
+    if apply_transactions(LtxFiles(directory / "ltx"), path, begin, end) != end:
         raise CopyError(
             "LiteFS has deleted transactions that the copy needs: the copy took longer than "
             f'LITEFS["RETENTION"] ({file.settings.retention:g} seconds), or the primary sent a new snapshot. Run the '
@@ -186,19 +203,3 @@ def _is_wal_empty(directory: Path) -> bool:
         return exists(directory)  # a site's own LiteFS may have another data directory
     except PermissionError:
         return False
-
-
-def _apply(files: LtxFiles, path: Path, begin: Position, end: Position) -> Position:
-    """Write the transactions from `begin` to `end` into the copy. Return the position that it has then."""
-    reached = begin
-    with path.open("r+b") as target:
-        for file in reversed(list(files.above(begin.txid))):
-            header = read_header(file)
-            if header.last > end.txid or Position(header.first - 1, f"{header.before:016x}") != reached:
-                break
-            for number, page in read_pages(file):
-                target.seek((number - 1) * header.page_size)
-                target.write(page)
-            target.truncate(header.size * header.page_size)
-            reached = Position(header.last, f"{header.after:016x}")
-    return reached

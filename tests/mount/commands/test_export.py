@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from django.core.management.base import OutputWrapper
 
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.management.commands.litefs_export import copy_live
 from litefs_django.management.progress import InterruptibleProgress
@@ -298,3 +299,30 @@ def test_a_download_has_an_added_database_that_is_named_like_an_alias(node: Node
     run_python(node, DOWNLOAD.format(directory=str(out)))
     assert names_in(out / DATABASE) == ["configured"]
     assert names_in(out / "default") == ["added"]
+
+
+TOGETHER = """
+import pathlib
+from django.core.management import call_command
+from litefs_django.management import copying
+
+locked = []
+def record(execute, sql, params, many, context):
+    if sql == "BEGIN IMMEDIATE":
+        locked.append(context["connection"].database_file.path.name)
+    return execute(sql, params, many, context)
+
+for name in ("default", {shared!r}):
+    copying.find_database(name).execute_wrappers.append(record)
+out = pathlib.Path({directory!r})
+call_command("litefs_export", "default", out / "site", others={{{shared!r}: out / "shared"}})
+assert locked[1:] == [{shared!r}], locked
+"""
+
+
+def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: Path) -> None:
+    make_file(node.database(), "row")
+    make_file(node.database(DIRECTORIES_DATABASE.name), "file")
+    run_python(node, TOGETHER.format(directory=str(out), shared=DIRECTORIES_DATABASE.name))
+    assert names_in(out / "site") == ["row"]
+    assert names_in(out / "shared") == ["file"]
