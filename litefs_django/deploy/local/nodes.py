@@ -173,7 +173,7 @@ class Node:
 
 
 def _has_exited(process: subprocess.Popen[str]) -> bool:
-    """Avoid Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns."""
+    # Not with Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns.
     try:
         return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
     except ChildProcessError:  # it has been waited for
