@@ -122,9 +122,8 @@ PARTS: dict[str, list[Tests | Program]] = {
         Tests("third_party", [GALLERY]),
         on_machines("test_crowd.py"),
     ],
-    "popular packages and the web server": [
+    "popular packages": [
         Tests("popular", [POPULAR]),
-        on_machines("test_web_server.py"),
     ],
     "machines: upgrades with all nodes stopped": [
         on_machines(STOPPED_UPGRADES),
@@ -150,14 +149,23 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: operations, refusals and replacements": [
         on_machines("test_operations.py", "test_refusals.py", REPLACEMENTS),
     ],
-    "machines: DNS records": [
-        on_machines("test_dns.py"),
+    "machines: DNS records and the web server": [
+        on_machines("test_dns.py", "test_web_server.py"),
     ],
 }
+# These parts need the whole processor.
+ALONE = ("heavy faults and the soak test", "bursts and crowds")
+
+
+def lane_of(title: str) -> str:
+    """Return the lane of a part. The machines mostly wait, so `.ci/run` runs the other parts beside them."""
+    if title in ALONE:
+        return "alone"
+    return "machines" if title.startswith("machines:") else "others"
 
 
 def main() -> None:
-    """Print the arguments of tox, one line for each run."""
+    """Print the lane and the arguments of tox, one line for each run."""
     titles = {str(number): title for number, title in enumerate(PARTS, start=1)}
     parser = argparse.ArgumentParser(prog=".ci/run exhaustive", add_help=False)
     parser.add_argument("number", nargs="?", metavar="N")
@@ -168,7 +176,7 @@ def main() -> None:
     for number, title in titles.items():
         if chosen in (None, number):
             for run in PARTS[title]:
-                print("run", "-e", run.environment, "--", *run.arguments)
+                print(lane_of(title), "run", "-e", run.environment, "--", *run.arguments)
 
 
 if __name__ == "__main__":
