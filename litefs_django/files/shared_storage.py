@@ -21,6 +21,7 @@ class SharedStorage(SignedStorage, FileSystemStorage):
     """Django's FileSystemStorage with signed URLs.
 
     Packages create further storages of the default one's class. With another place or URL, it is just Django's.
+    SignedStorage changes the URLs and the new names. Where that must not apply, the methods skip it.
     """
 
     @property
@@ -32,6 +33,11 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         """True if the names and the URLs are Django's, as they are if everyone may read all uploads."""
         return not self.is_signed or (are_all_public() and media_url.base_url() == self.base_url)
 
+    @property
+    def _keeps_names(self) -> bool:
+        """True if Django chooses the names. A site that allows overwriting expects the name that it has given."""
+        return self._is_plain or self._overwrites
+
     def url(self, name: str | None) -> str:
         return FileSystemStorage.url(self, name) if self._is_plain else super().url(name)
 
@@ -39,19 +45,20 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         return super().unsigned_url(name) if self.is_signed else FileSystemStorage.url(self, name)
 
     def generate_filename(self, filename: Any) -> str:
-        if not self._is_plain and not self._overwrites:
-            return super().generate_filename(filename)
-        return FileSystemStorage.generate_filename(self, filename)
+        if self._keeps_names:
+            return FileSystemStorage.generate_filename(self, filename)
+        return super().generate_filename(filename)
 
     def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
         _stop_view_on_replica()
-        if not self._is_plain and not self._overwrites:
-            return super().save(name, content, max_length)
-        return FileSystemStorage.save(self, name, content, max_length)
+        if self._keeps_names:
+            return FileSystemStorage.save(self, name, content, max_length)
+        return super().save(name, content, max_length)
 
     def exists(self, name: str) -> bool:
         if shared_reads.find(self.path(name)) or super().exists(name):
             return True
+        # A caller that finds no file often saves one under this name next. It may then get a deleted file's name.
         used_names.expect_replacement(self._relative(name))
         return False
 

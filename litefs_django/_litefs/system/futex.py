@@ -7,6 +7,7 @@ import errno
 import platform
 import sys
 import time
+from typing import cast
 
 from litefs_django._litefs.system.file_lock import has_green_threads
 from litefs_django._litefs.system.shared_words import WORD_SIZE
@@ -19,6 +20,9 @@ _WAIT = 0
 _WAKE = 1
 _ALL = (1 << 31) - 1  # INT_MAX, as the number of sleepers to wake
 
+# A Py_buffer has 11 fields, none larger than a pointer. The first one is the address of the memory.
+_PyBuffer = ctypes.c_void_p * 11
+_PYBUF_SIMPLE = 0
 _Timespec = ctypes.c_long * 2
 _system_call = ctypes.CDLL(None, use_errno=True).syscall
 _system_call.argtypes = ctypes.c_long, ctypes.c_void_p, ctypes.c_long, ctypes.c_long, ctypes.c_void_p
@@ -28,10 +32,10 @@ class Futexes:
     """The words of `map_words`, which may be read-only. The kernel compares only the first four bytes of each."""
 
     def __init__(self, words: memoryview) -> None:
-        # ctypes' from_buffer() refuses a read-only mapping. So fill a Py_buffer, whose first field is the address.
-        view = (ctypes.c_void_p * 10)()
-        ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(words.obj), view, 0)
-        self._address = view[0] or 0
+        # ctypes' from_buffer() refuses a read-only mapping. So ask the buffer protocol for the address.
+        view = _PyBuffer()
+        ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(words.obj), view, _PYBUF_SIMPLE)
+        self._address = cast("int", view[0])  # not NULL: a mapping is never empty
         ctypes.pythonapi.PyBuffer_Release(view)
         # The address is only valid while the mapping exists.
         self._words = words

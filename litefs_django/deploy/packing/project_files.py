@@ -130,6 +130,7 @@ def _is_named(path: Path, patterns: Collection[str]) -> bool:
 def _git(directory: Path, *arguments: str) -> set[Path]:
     """Return the paths that a command of git prints."""
     ended = subprocess.run(["git", *arguments], cwd=directory, capture_output=True)
-    if ended.returncode not in (0, 1):  # check-ignore returns 1 for a path that is not ignored
+    is_not_ignored = arguments[0] == "check-ignore" and ended.returncode == 1
+    if ended.returncode and not is_not_ignored:
         raise DeployError(f"git cannot list the files that {directory} ignores:\n{os.fsdecode(ended.stderr).strip()}")
     return {directory / os.fsdecode(name) for name in ended.stdout.split(b"\0") if name}

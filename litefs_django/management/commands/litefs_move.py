@@ -99,7 +99,10 @@ def _check_databases(alias: str) -> None:
 
 @contextmanager
 def _draft() -> Iterator[None]:
-    """Point the default database at a temporary file, which replaces the empty one only if the block succeeds."""
+    """Point the default database at a temporary file, which becomes the database only if the block succeeds.
+
+    On LiteFS, litefs_import does that. A plain file has no tables yet, so after a failure it is simply gone.
+    """
     with connection.cursor() as cursor:
         name = cursor.execute("PRAGMA database_list").fetchone()[2]
     if not name:
