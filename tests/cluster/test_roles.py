@@ -381,6 +381,26 @@ def test_iterations_go_on_across_the_demotion(cluster: Cluster, here: DatabaseWr
 
 
 @pytest.mark.slow
+def test_a_promotion_just_before_begin(
+    cluster: Cluster, there: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the writer lock, another writer could commit after the block's read, and its write would fail."""
+    role = there.connection.role
+
+    def check_and_promote() -> None:
+        RoleTracker.check(role)
+        promote(cluster, there)
+        role.refresh()
+
+    monkeypatch.setattr(role, "check", check_and_promote)
+    with transaction.atomic(using=there.alias):
+        used(there)
+        assert there.connection.transaction.locks.has_writer_lock
+        create(there)
+    assert new_names(there) == {"new"}
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("here")
 def test_role_changes_under_load_lose_nothing(cluster: Cluster, start_python: StartPython, tmp_path: Path) -> None:
     load = Load(start_python, tmp_path)

@@ -383,6 +383,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             self.connection.locks_at_next_statement = view is ViewTransaction.WRITES and self.connection.is_writable
         elif mode or not self.connection.is_writable:
             self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
+            # If this node has become the primary since the check, BEGIN has run again on a new, writable connection.
+            self.connection.locks_at_next_statement = not mode and self.connection.is_writable
         else:
             self._begin_with_lock()
 
