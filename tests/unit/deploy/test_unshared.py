@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import asdict
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,6 +15,7 @@ from litefs_django.deploy.machines import health
 from litefs_django.deploy.on_machine.site_files.unshared import (
     Unshared,
     adding_line,
+    find_in_release,
     find_unshared,
     find_unshared_static,
 )
@@ -51,6 +53,15 @@ def test_the_fix_fits_the_file(tmp_path: Path, name: str, directory: str, fix: s
     (found,) = find_unshared(project, project, since)
     assert found.directory == directory
     assert fix in found.describe("litefs_settings.py")
+
+
+def test_a_copied_disk_has_no_written_files(tmp_path: Path) -> None:
+    release = write(tmp_path / "release", {"files.json": "", "site/manage.py": "", "static/a.css": ""})
+    for path in release.rglob("*"):
+        os.utime(path, (1000, 1000))  # as rsync or tar leave them, with a new ctime
+    assert find_in_release(release, release / "site") == []
+    write(release, {"static/charts/a.png": ""})
+    assert [found.directory for found in find_in_release(release, release / "site")] == ["STATIC_ROOT/charts"]
 
 
 @pytest.mark.parametrize(("digests", "is_flaw"), [(["a", "a"], False), (["a", "b"], True), (["a", None], True)])

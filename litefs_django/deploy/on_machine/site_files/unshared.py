@@ -15,6 +15,7 @@ from stat import S_ISREG
 STATIC = "STATIC_ROOT"  # begins an entry of SHARED_DIRECTORIES that is below that directory
 
 _STATIC_ENTRY = re.compile(rf"{STATIC}(/\w[\w.~-]*)+", re.ASCII)  # what common/configuration.py accepts
+_RENAME_NS = 1_000_000_000  # the usual limit of the time from writing files.json to renaming it
 _CODE_SUFFIXES = (".py", ".html", ".css", ".js")
 _DATABASE = re.compile(r"\.(sqlite3?|db)(-\w+)?$")
 _OF_ONE_NODE = re.compile(r"\.(log(\.[\d_-]+)?(\.gz)?|pid|lock|djcache)$")
@@ -65,12 +66,14 @@ def adding_line(key: str, names: Iterable[str]) -> str:
     return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({json.dumps(sorted(set(names)), ensure_ascii=False)})'
 
 
-def find_unshared(project: Path, root: Path, since: int, skipped: Collection[Path] = ()) -> list[Unshared]:
+def find_unshared(
+    project: Path, root: Path, since: int, skipped: Collection[Path] = (), *, is_copy: bool = False
+) -> list[Unshared]:
     """Return what was written below `root` after the Unix time `since`, in nanoseconds.
 
     The directories are named relative to `project`, which is the directory of manage.py.
     """
-    written, installed = _split_by_age(root, since, skipped)
+    written, installed = _split_by_age(root, since, skipped, is_copy=is_copy)
     if not written:
         return []
     directories = own_directories(installed, written)
@@ -82,10 +85,10 @@ def find_unshared(project: Path, root: Path, since: int, skipped: Collection[Pat
 
 
 def find_unshared_static(
-    root: Path, since: int, skipped: Collection[Path] = (), collected: Iterable[str] = ()
+    root: Path, since: int, skipped: Collection[Path] = (), collected: Iterable[str] = (), *, is_copy: bool = False
 ) -> list[Unshared]:
     """Like `find_unshared`, for STATIC_ROOT. `collected` are the files that a deploy would add to it."""
-    written, installed = _split_by_age(root, since, skipped)
+    written, installed = _split_by_age(root, since, skipped, is_copy=is_copy)
     written = [name for name in written if "/." not in f"/{name}"]  # no page links to a hidden file
     if not written:
         return []
@@ -110,8 +113,11 @@ def _rank_as_example(name: str) -> tuple[bool, bool]:
     return not _DATABASE.search(name), bool(_OF_ONE_NODE.search(name))
 
 
-def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[list[str], list[str]]:
-    """Return the names of the newer files, and those of the others. Programs cannot set a ctime."""
+def _split_by_age(root: Path, since: int, skipped: Collection[Path], *, is_copy: bool) -> tuple[list[str], list[str]]:
+    """Return the names of the newer files, and those of the others.
+
+    The ctime decides, because programs cannot set it. But if `root` is a copy, all ctimes are new, so the mtime does.
+    """
     written: list[str] = []
     installed: list[str] = []
     for parent, directories, files in os.walk(root):
@@ -121,7 +127,8 @@ def _split_by_age(root: Path, since: int, skipped: Collection[Path]) -> tuple[li
                 status = path.lstat()
             except OSError:  # the site may have removed it
                 continue
-            if S_ISREG(status.st_mode) and status.st_ctime_ns > since:
+            changed_at = min(status.st_ctime_ns, status.st_mtime_ns) if is_copy else status.st_ctime_ns
+            if S_ISREG(status.st_mode) and changed_at > since:
                 written.append(str(path.relative_to(root)))
             else:
                 installed.append(str(path.relative_to(root)))
@@ -161,7 +168,11 @@ def own_directories(installed: Iterable[str], written: Iterable[str], *, is_all_
 def find_in_release(release: Path, project: Path) -> list[Unshared]:
     """Return what was written since the installation. Machine format 3 does not record its end."""
     try:
-        since = (release / "files.json").stat().st_mtime_ns
+        status = (release / "files.json").stat()
     except FileNotFoundError:
         return []
-    return [*find_unshared(project, release / "site", since), *find_unshared_static(release / "static", since)]
+    since = status.st_mtime_ns
+    # The machine's disk may have been restored or moved file by file, for example with rsync.
+    is_copy = status.st_ctime_ns - since > _RENAME_NS
+    found = find_unshared(project, release / "site", since, is_copy=is_copy)
+    return found + find_unshared_static(release / "static", since, is_copy=is_copy)
