@@ -81,6 +81,7 @@ def test_random_interruptions(project: Project, machines: Machines) -> None:
     project.replace(URLS, 'create(text=request.POST["text"])', 'create(text=request.POST["text"], credit=500)')
     project.next_release()
     for number in range(ROUNDS):
+        wait_until(lambda: is_backup_current(project), "the backup has continued", timeout=120)
         moment = passed_second()
         project.deploy("--noinput")
         paid = f"paid {number}"
@@ -91,6 +92,12 @@ def test_random_interruptions(project: Project, machines: Machines) -> None:
             finish(project, machines, arguments, paid)
             if number % 2:  # a restore undoes the writes before it
                 visits.saved[:] = [text for text in visits.saved if text not in visits.by_release[2]]
+
+
+def is_backup_current(project: Project) -> bool:
+    """After a power cut, the backup first waits for its former writer. Until then, no later moment can be restored."""
+    delays = re.findall(r"BACKUP .* ([\d.]+) s behind", project.deploy("status"))
+    return bool(delays) and all(float(delay) < 3 for delay in delays)
 
 
 def shuffled_cuts(chance: random.Random) -> Iterator[str]:
