@@ -153,8 +153,8 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_dns.py", "test_web_server.py"),
     ],
 }
-# These parts need the whole processor.
-ALONE = ("heavy faults and the soak test", "bursts and crowds")
+# These parts need a quiet machine, or the whole processor.
+ALONE = ("faults", "heavy faults and the soak test", "bursts and crowds")
 
 
 def lane_of(title: str) -> str:
