@@ -255,7 +255,7 @@ def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
 
     # The server does not answer, as during a failover. No request fails, so only the age can end the green state.
     browser.wait_for_text("All nodes are healthy.")
-    with other.paused("worker"):
+    with other.paused("application"):
         browser.wait_for_text("This page is out of date")
         text = browser.find("body").text
         assert browser.find("[alt=Yes]").value_of_css_property("filter") == "grayscale(1)"

@@ -20,7 +20,10 @@ from tests.unit._litefs.synchronous.model import (
     walk,
 )
 
-# Small enough for seconds. "confirms another history" needs three nodes with data, and hours (tests/README.md).
+# The first needs three nodes with data, and hours (tests/README.md). The searches here do not reach the second either,
+# so only ../raft/rules/test_in_sync.py tests that rule.
+BEYOND_THE_LIMITS = ("confirms another history", "counts versions across terms")
+# Small enough for seconds.
 LIMITS = Limits(witnesses=1, transactions=1, failures=1, changes=1)
 THREE = Limits(transactions=3, grants=4, failures=3, changes=6)
 
@@ -48,7 +51,7 @@ def test_random_orders_with_three_nodes(walks: int) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("mistake", [mistake for mistake in MISTAKES if mistake != "confirms another history"])
+@pytest.mark.parametrize("mistake", [mistake for mistake in MISTAKES if mistake not in BEYOND_THE_LIMITS])
 def test_the_model_notices_each_mistake(mistake: str) -> None:
     images = 1 if mistake == "ignores the settled positions" else 0
     assert search(LIMITS._replace(images=images), mistake)[1] or walk(THREE, mistake, walks=5000, seed=1)[1]
