@@ -21,6 +21,7 @@ from django.utils.encoding import force_bytes
 
 from litefs_django import conf
 from litefs_django._litefs.config.plain_values import as_plain, find_texts
+from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
@@ -30,7 +31,6 @@ from litefs_django.checks.setups import Setup, current_setup
 from litefs_django.checks.threads import load_applications, thread_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
-_SQLITE_HEADER = b"SQLite format 3\0"
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
 _LOCAL_SERVER = re.compile(
@@ -150,7 +150,7 @@ def _kind_of_data(path: Path) -> _Data | None:
     try:
         if path.is_file():
             with path.open("rb") as file:
-                return _Data.SQLITE if file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER else None
+                return _Data.SQLITE if file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC else None
         if (path / ".managed.json").is_file():
             return _Data.TANTIVY
         return _Data.WHOOSH if any(path.glob("_*_[0-9]*.toc")) else None

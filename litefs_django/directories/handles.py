@@ -9,11 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from litefs_django import conf
+from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django.directories import callers
 from litefs_django.directories.file import File
 from litefs_django.directories.tree import split
 
-_SQLITE_HEADER = b"SQLite format 3\0"
 _SQLITE_FLAGS = os.O_RDWR | os.O_NOFOLLOW  # of a database (os_unix.c); mkstemp() adds O_EXCL
 
 
@@ -39,7 +39,7 @@ class Handle:
 
     def write(self, thread: int, data: memoryview, offset: int | None) -> None:
         is_opened_by_sqlite = self.flags & (_SQLITE_FLAGS | os.O_EXCL | os.O_TRUNC) == _SQLITE_FLAGS
-        if is_opened_by_sqlite and offset == 0 and data[: len(_SQLITE_HEADER)] == _SQLITE_HEADER:
+        if is_opened_by_sqlite and offset == 0 and data[: len(SQLITE_MAGIC)] == SQLITE_MAGIC:
             _refuse_database(self.file)
         self._add_writer(thread)
         self.file.write(data, offset)

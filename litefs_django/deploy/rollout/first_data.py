@@ -11,6 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
+from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.common.site import Site, copy_database, local_databases, local_uploads
 from litefs_django.deploy.console import Console
@@ -20,8 +21,6 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.packing.release import Release
-
-_SQLITE_HEADER = b"SQLite format 3\0"
 
 
 @dataclass(frozen=True)
@@ -190,4 +189,4 @@ def _is_sqlite(path: Path) -> bool:
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
+        return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC

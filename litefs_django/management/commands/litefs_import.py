@@ -14,6 +14,7 @@ from django.db import DatabaseError
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -34,7 +35,6 @@ _COPIES = 4
 _MUCH_SPACE = 1_000_000  # unused bytes from which litefs_shrink is suggested
 
 # SQLite's file header (https://sqlite.org/fileformat.html#the_database_header).
-_MAGIC = b"SQLite format 3\0"
 _VERSIONS = slice(18, 20)  # for writing and for reading
 _WAL_VERSION = 2
 
@@ -136,7 +136,7 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
     """Copy FILE to `path` without changing it, also while another program writes to it."""
     with file.open("rb") as opened:
         header = opened.read(_VERSIONS.stop)
-    if not header.startswith(_MAGIC):
+    if not header.startswith(SQLITE_MAGIC):
         raise CopyError(f"{file} is {'not a SQLite database' if header else 'empty'}.")
     # In WAL mode and not open: with immutable=1 SQLite creates no files beside it.
     is_closed = _WAL_VERSION in header[_VERSIONS] and not exists(file.with_name(f"{file.name}-wal"))

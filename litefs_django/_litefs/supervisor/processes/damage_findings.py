@@ -9,6 +9,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django._litefs.databases.transaction_files import LtxFiles
 
 logger = logging.getLogger(__name__)
@@ -24,7 +25,6 @@ _NO_DAMAGE = re.compile(
 )
 _SNAPSHOT_FAILED = b"snapshot checksum mismatch"
 
-_SQLITE_MAGIC = b"SQLite format 3\0"
 _SQLITE_HEADER_SIZE = 100
 
 
@@ -109,7 +109,7 @@ def find_invalid_header(databases: Path) -> str | None:
                 header = opened.read(_SQLITE_HEADER_SIZE)
         except OSError:
             continue  # LiteFS reports it
-        is_valid = len(header) == _SQLITE_HEADER_SIZE and header.startswith(_SQLITE_MAGIC)
+        is_valid = len(header) == _SQLITE_HEADER_SIZE and header.startswith(SQLITE_MAGIC)
         if header and not is_valid and LtxFiles(file.with_name("ltx")).last:
             return file.parent.name
     return None
