@@ -58,7 +58,7 @@ def is_ready(settings: LiteFSSettings, max_lag: float | None) -> bool:
 def quick_readiness(settings: LiteFSSettings) -> bool | None:
     """Return True if the node and its databases are ready, False if LiteFS hangs, and None if `run_check` must decide.
 
-    This makes one request to LiteFS, and `node.status()` more than ten.
+    This function makes one request to LiteFS, where `node.status()` makes more than ten.
     """
     node_file = _node_file(settings.run_path)
     generation = node_file.generation()

@@ -315,7 +315,7 @@ class LeaseService:
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
             return Outcome.REFUSED
         if outcome is Outcome.DONE and self.member.commit_time > _SLOW_COMMIT:
-            # That is halfway to LiteFS's next request.
+            # Commits are slow, so renew again halfway to LiteFS's next request.
             asyncio.get_running_loop().call_later(times.ttl / 4, self.renew_now)
         return outcome
 

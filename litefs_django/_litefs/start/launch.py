@@ -70,7 +70,7 @@ def prepare(
     directory_locks = _lock_directories(settings)
     if shutil.which("fusermount3") is None:
         search_path = f"{_install_helper(settings)}:{search_path}"
-    # This one comes after the helper, because it may have to unmount a dead LiteFS.
+    # Install the helper first, because taking this lock may have to unmount a dead LiteFS.
     directory_locks += (lock_mount_path(mount_path, search_path),)
     directories = prepare_shared_directories(settings)
     wait_for_address(settings, report)

@@ -72,7 +72,7 @@ class _Probes:
         """Return True if the rival is idle. Call its code only the first time."""
         if rival not in self._is_idle:
             self.current = rival
-            # Code that fails is not idle. Neither is code that has caught _Acted, for which False is stored already.
+            # Code is not idle if it fails, or if it has caught _Acted. In the second case, False is stored already.
             with suppress(_Acted, Exception), self._watch.nested():
                 self._run(connections[rival].schema_editor())
                 self._is_idle.setdefault(rival, True)

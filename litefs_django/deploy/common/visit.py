@@ -314,7 +314,7 @@ def _address_flaw(url: str, kind: _Kind) -> str:
 
 
 def _asset_flaw(response: Response, kind: _Kind) -> str:
-    if response.status == 429:  # a rate limit says nothing about the asset
+    if response.status == 429:  # a rate limit is no fault of the asset
         return ""
     if 200 <= response.status < 300:
         return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""

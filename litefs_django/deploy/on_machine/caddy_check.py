@@ -57,7 +57,7 @@ class CaddyCheck:
         except ssl.SSLError:
             return f"Caddy has no certificate for {domain}." if _is_public(domain) else None
         except OSError:
-            # A failed connection says nothing about the certificate.
+            # Without a connection, the certificate is unknown.
             return None
         now = datetime.now(UTC)
         end = certificate.not_valid_after_utc

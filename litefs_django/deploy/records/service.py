@@ -93,7 +93,7 @@ class Service:
         combined = plan.combine(config.machines, votes)
         former = dict.fromkeys(config.former, Verdict.FORMER)
         self._verdicts[domain] = former | plan.break_tie(combined, votes, config.node)
-        # Only the machine that changes the records reports a domain that nobody can judge.
+        # If no machine has a vote for the domain, only the one that changes the records reports that.
         if any(votes.values()) or not may_change():
             self._served_at[domain] = time.monotonic()
         return combined

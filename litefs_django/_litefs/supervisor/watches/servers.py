@@ -69,7 +69,7 @@ class ServerClient:
             reason = getattr(error, "strerror", "") or str(error)
             return Outcome(error=reason, has_timed_out=isinstance(error, TimeoutError))
         if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
-            # This comes from a proxy, or from a project that cannot be loaded.
+            # Such a response comes from a proxy, or from a project that cannot be loaded.
             return Outcome(error=f"status {status}")
         if time.monotonic() >= began + _MAX_CLOCK_DELAY:
             return Outcome(status=status)
