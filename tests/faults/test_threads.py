@@ -27,6 +27,7 @@ LOOPS = {
     "own-events",
     "release",
     "server-probe",
+    "stderr",
     "successor-probe",
     "sync-progress",
     "write-watch",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import resource
 import signal
@@ -9,7 +10,7 @@ import sqlite3
 import stat
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import psutil
@@ -39,26 +40,48 @@ def test_litefs_hangs(node: Node) -> None:
     node.assert_nothing_left()
 
 
+def execute(node: Node, *statements: str) -> list[tuple[object]]:
+    with closing(sqlite3.connect(node.database(), isolation_level=None, timeout=20)) as connection:
+        return [row for statement in statements for row in connection.execute(statement)]
+
+
+def fail_in_a_commit(node: Node) -> None:
+    """Shrink the database, and wait for a new LiteFS."""
+    execute(node, "PRAGMA journal_mode = WAL", "CREATE TABLE t (x)", "INSERT INTO t VALUES (randomblob(3000000))")
+    execute(node, "DELETE FROM t")
+    with node.remounting():
+        execute(node, "VACUUM")
+
+
 @pytest.mark.exhaustive
 def test_vacuum_without_django(node: Node) -> None:
     """LiteFS would not replicate any later transaction."""
     node.start_and_wait()
-
-    def execute(*statements: str) -> list[tuple[object]]:
-        with closing(sqlite3.connect(node.database(), isolation_level=None, timeout=20)) as connection:
-            return [row for statement in statements for row in connection.execute(statement)]
-
-    execute("PRAGMA journal_mode = WAL", "CREATE TABLE t (x)", "INSERT INTO t VALUES (randomblob(3000000))")
-    execute("DELETE FROM t")
-    with node.remounting():
-        execute("VACUUM")
+    fail_in_a_commit(node)
     node.wait_for_line("Do not run VACUUM")
     node.wait_for_line("LiteFS exited: SIGKILL")
     node.wait_for(node.is_primary, "the node can write")
-    execute("INSERT INTO t VALUES (1)")
-    assert execute("SELECT x FROM t") == [(1,)]
-    assert execute("PRAGMA integrity_check") == [("ok",)]
+    execute(node, "INSERT INTO t VALUES (1)")
+    assert execute(node, "SELECT x FROM t") == [(1,)]
+    assert execute(node, "PRAGMA integrity_check") == [("ok",)]
     assert node.stop() == 0
+
+
+@pytest.mark.slow
+@without_raft
+def test_a_failed_litefs_is_restarted_while_stderr_blocks(node: Node, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "stderr")
+    with open(os.open(pipe, os.O_RDWR | os.O_NONBLOCK), "wb", buffering=0) as filler, pipe.open("wb") as stderr:
+        node.start(stderr=stderr)
+        node.wait_for(node.is_primary, "the node can write")
+        node.wait_for_line("application runs")
+        with suppress(BlockingIOError):
+            while True:
+                os.write(filler.fileno(), b"\n")
+        node.crash_litefs()  # this is logged
+        node.wait_for(node.is_primary, "the node can write")
+        fail_in_a_commit(node)
+        assert node.stop() == 0
 
 
 @pytest.mark.exhaustive

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import select
 import selectors
 import time
 from collections import deque
@@ -22,6 +21,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from litefs_django._litefs.supervisor.processes.routine_lines import RoutineLines
+from litefs_django._litefs.supervisor.processes.stderr_buffer import StderrBuffer
 from litefs_django._litefs.system.log_format import EVENT_MARK, LevelFormatter
 from litefs_django._litefs.system.threads import Loop
 
@@ -46,9 +46,7 @@ class _Source:
 
 
 class Output:
-    """Writes to stderr in a thread, so that a blocked stderr does not block the supervisor.
-
-    While stderr blocks, that thread reads no lines: `on_line` is delayed, and a child blocks once its pipe is full.
+    """Reads the processes' lines in a thread, and writes them to stderr. A blocked stderr blocks none of them.
 
     `node` is this node's name. `log_handler` writes the supervisor's own log. `events` are the latest warnings,
     errors and AS_EVENT lines of the supervisor and the lease process, with their times. LiteFS's routine lines get the
@@ -57,7 +55,7 @@ class Output:
 
     def __init__(self, node: str, stderr: int = 2, *, is_verbose: bool = False) -> None:
         self._node = node
-        self._stderr = stderr
+        self._stderr = StderrBuffer(stderr)
         self._is_journal = _is_journal(stderr)
         self._shows_routine = is_verbose or self._is_journal
         self._litefs_lines = RoutineLines()
@@ -71,16 +69,18 @@ class Output:
     def open(self, name: str, on_line: Callable[[bytes], None] | None = None) -> int:
         """Return a pipe for the lines of process `name`. The caller must close it.
 
-        `on_line` is called with each line, in the thread that writes the output.
+        `on_line` is called with each line, in the thread that reads the pipes.
         """
         reader, writer = os.pipe()
         self._selector.register(reader, selectors.EVENT_READ, _Source(name, on_line))
         return writer
 
     def close(self, timeout: float) -> None:
-        """Write the remaining output. Wait at most `timeout` seconds for processes that keep their pipe open."""
+        """Write the remaining output. Wait at most `timeout` seconds for stderr, and for pipes that stay open."""
+        deadline = time.monotonic() + timeout
         os.close(self._own)
         self._loop.join(timeout)
+        self._stderr.close(deadline - time.monotonic())
 
     def _copy(self) -> None:
         for key, _ in self._selector.select():
@@ -100,7 +100,7 @@ class Output:
         if source.on_line:
             for line in lines:
                 source.on_line(line)
-        _write(self._stderr, b"".join(self._process_line(source.name, line) for line in lines))
+        self._stderr.write(b"".join(self._process_line(source.name, line) for line in lines))
 
     def _process_line(self, name: str, line: bytes) -> bytes:
         """Return the line in the format of the log, b"" if it is left out. Add it to `events`."""
@@ -159,14 +159,3 @@ def _is_journal(descriptor: int) -> bool:
     """Return True if systemd has connected this descriptor to its journal (systemd.exec(5), $JOURNAL_STREAM)."""
     status = os.fstat(descriptor)
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
-
-
-def _write(target: int, data: bytes) -> None:
-    while data:
-        try:
-            written = os.write(target, data)
-            data = data[written:]
-        except BlockingIOError:  # another process made the shared stderr non-blocking
-            select.select([], [target], [])
-        except OSError:  # the reader is gone
-            return

@@ -211,6 +211,30 @@ class TestOutput:
         output.close(5)
         os.close(writer)
 
+    def test_lines_are_read_while_stderr_blocks(self, printed: Printed, caplog: pytest.LogCaptureFixture) -> None:
+        output, read = printed
+        seen: list[bytes] = []
+        command = [sys.executable, "-c", "for number in range(20000): print(number, 'x' * 50)"]
+        with open(output.open("litefs", seen.append), "wb") as source:
+            subprocess.run(command, stdout=source, check=True, timeout=30)
+        wait_until(lambda: len(seen) == 20000, "all lines are read")
+
+        def count_lines() -> int:
+            lost = re.findall(r"stderr was blocked, (\d+) lines", caplog.text)
+            return read().count("x\n") + sum(map(int, lost))
+
+        wait_until(lambda: count_lines() == 20000, "each line is written, or counted as lost")
+        assert read().count("x\n") < 20000
+
+    def test_a_burst_loses_no_lines(self, tmp_path: Path) -> None:
+        with (tmp_path / "log").open("wb") as log:
+            output = Output("web1", log.fileno())
+            with open(output.open("primary-1"), "wb") as source:
+                source.writelines(b"%d\n" % number for number in range(50000))
+            output.close(30)
+        lines = (tmp_path / "log").read_text().splitlines()
+        assert [int(line.split()[-1]) for line in lines] == list(range(50000))
+
 
 @pytest.fixture
 def children(printed: Printed) -> Iterator[ProcessManager]:
