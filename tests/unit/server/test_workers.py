@@ -125,7 +125,9 @@ def test_an_upgraded_connection_does_not_hang(start: Start) -> None:
 
 
 def test_a_worker_that_stops_refuses_what_it_cannot_start(start: Start) -> None:
-    server = start("admission.BURST = 600\ndef on_starting(arbiter): arbiter.cfg.set('graceful_timeout', 3)")
+    """The refusal is due 4 s before the kill, because gunicorn's worker may notice a signal a second late."""
+    timeout = "def on_starting(arbiter): arbiter.cfg.set('graceful_timeout', 8)"
+    server = start(f"admission.BURST, admission.PATIENCE = 600, 4\n{timeout}")
     hang(server, "/wait/a/")
     waiting = server.send("/wait/a/")
     assert server.get("/").status == 200
