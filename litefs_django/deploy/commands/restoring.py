@@ -27,7 +27,7 @@ from litefs_django.deploy.rollout.switching import Switch
 
 @dataclass(frozen=True, kw_only=True)
 class _Copies:
-    """The result of the task `restore_copies`, in on_machine/copies.py."""
+    """The result of the task `restore_copies`, in on_machine/restore_tasks.py."""
 
     moment: str  # with its date and its time zone
     files: Sequence[str]  # the paths on the mount that the copies will replace

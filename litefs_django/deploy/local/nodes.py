@@ -23,7 +23,7 @@ from pathlib import Path
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.system.exit_codes import exit_reason as exit_reason
+from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django._litefs.system.mount_table import is_mounted, mounts_in, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django._litefs.system.waiting import wait_for

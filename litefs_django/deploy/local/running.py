@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local import nodes
 from litefs_django.deploy.local.application import static_names
@@ -74,7 +75,7 @@ class RunningCluster:
             for name, node in self._nodes.items():
                 code = node.take_exit_code()
                 if code is not None:
-                    self._console.note(f"{node.last_lines()}{name} has ended ({nodes.exit_reason(code)}).")
+                    self._console.note(f"{node.last_lines()}{name} has ended ({exit_reason(code)}).")
                     self._publish()
             for name, action in self._workspace.requests():
                 self._act(self._nodes[name], action)

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from litefs_django.deploy.local.nodes import exit_reason
+from litefs_django._litefs.system.exit_codes import exit_reason
 
 
 @pytest.mark.parametrize(
