@@ -46,7 +46,7 @@ def execute(node: Node, *statements: str) -> list[tuple[object]]:
 
 
 def fail_in_a_commit(node: Node) -> None:
-    """Shrink the database, and wait for a new LiteFS."""
+    """Shrink the database, which makes LiteFS fail. Wait for a new LiteFS."""
     execute(node, "PRAGMA journal_mode = WAL", "CREATE TABLE t (x)", "INSERT INTO t VALUES (randomblob(3000000))")
     execute(node, "DELETE FROM t")
     with node.remounting():
@@ -78,7 +78,7 @@ def test_a_failed_litefs_is_restarted_while_stderr_blocks(node: Node, tmp_path: 
         with suppress(BlockingIOError):
             while True:
                 os.write(filler.fileno(), b"\n")
-        node.crash_litefs()  # this is logged
+        node.crash_litefs()  # logging this blocks the thread that writes to stderr
         node.wait_for(node.is_primary, "the node can write")
         fail_in_a_commit(node)
         assert node.stop() == 0

@@ -297,7 +297,7 @@ class LiteFSProcess:
         return node_file.is_replaced(self._config.name)
 
     def _check_line(self, line: bytes) -> None:
-        """React to a line that LiteFS has logged. Called in the thread of the output."""
+        """React to a line that LiteFS has logged. Called in the thread that reads its output."""
         self.repair.findings.on_line(line)
         litefs = self._litefs
         # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.

@@ -46,7 +46,7 @@ class _Source:
 
 
 class Output:
-    """Reads the processes' lines in a thread, and writes them to stderr. A blocked stderr blocks none of them.
+    """Reads the processes' lines in a thread, and writes them to stderr. A blocked stderr does not block a process.
 
     `node` is this node's name. `log_handler` writes the supervisor's own log. `events` are the latest warnings,
     errors and AS_EVENT lines of the supervisor and the lease process, with their times. LiteFS's routine lines get the
@@ -55,8 +55,8 @@ class Output:
 
     def __init__(self, node: str, stderr: int = 2, *, is_verbose: bool = False) -> None:
         self._node = node
-        self._stderr = StderrBuffer(stderr)
         self._is_journal = _is_journal(stderr)
+        self._stderr = StderrBuffer(stderr, lambda text: self._format(time.time(), "WARNING", _OWN, text))
         self._shows_routine = is_verbose or self._is_journal
         self._litefs_lines = RoutineLines()
         self._selector = selectors.DefaultSelector()
@@ -115,6 +115,9 @@ class Output:
             self.events.append((now, text[:_MAX_EVENT]))
         elif name in _EVENT_SOURCES and level not in ("DEBUG", "INFO"):
             self._add_warning(now, text[:_MAX_EVENT])
+        return self._format(now, level, name, text)
+
+    def _format(self, now: float, level: str, name: str, text: str) -> bytes:
         if self._is_journal:
             start = f"<{_PRIORITIES[level]}>"
         else:

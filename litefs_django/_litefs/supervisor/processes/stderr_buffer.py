@@ -5,37 +5,41 @@ Waiting would be worse: the supervisor learns from LiteFS's lines that LiteFS ha
 
 from __future__ import annotations
 
-import logging
 import os
 import select
 import threading
+from collections.abc import Callable
 
 from litefs_django._litefs.system.threads import Loop
 
-logger = logging.getLogger(__name__)
-
 _CAPACITY = 256 << 10  # bytes
-_PATIENCE = 1.0  # seconds that lines wait for room
+_PATIENCE = 1.0  # seconds without progress, after which stderr counts as blocked
 
 
 class StderrBuffer:
-    def __init__(self, stderr: int) -> None:
+    """Writes lines in its own thread. `format_warning` returns the line of the log for a warning's text."""
+
+    def __init__(self, stderr: int, format_warning: Callable[[str], bytes]) -> None:
         self._stderr = stderr
+        self._format_warning = format_warning
         self._changed = threading.Condition()
         self._pending = bytearray()
-        self._lost_lines = 0
+        self._dropped = 0  # lines since stderr last made progress
         self._is_closed = False
         self._loop = Loop("stderr", self._flush, 0.0).start()
 
     def write(self, lines: bytes) -> None:
-        """Add whole lines. A slow stderr slows the caller down, but a blocked one delays only one call."""
+        """Add whole lines. If the buffer is full, wait while stderr makes progress, and otherwise drop them."""
+        if not lines:
+            return
         with self._changed:
-            timeout = 0.0 if self._lost_lines else _PATIENCE
-            if self._changed.wait_for(lambda: len(self._pending) < _CAPACITY, timeout):
-                self._pending += lines
-                self._changed.notify_all()
-            else:
-                self._lost_lines += lines.count(b"\n")
+            while len(self._pending) >= _CAPACITY:
+                is_blocked = self._dropped > 0 or not self._changed.wait(_PATIENCE)
+                if is_blocked:
+                    self._dropped += lines.count(b"\n")
+                    return
+            self._pending += lines
+            self._changed.notify_all()
 
     def close(self, timeout: float) -> None:
         """Wait at most `timeout` seconds until all lines are written."""
@@ -47,20 +51,25 @@ class StderrBuffer:
     def _flush(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._pending or self._is_closed)
-            # A pipe takes a write of up to this size as a whole, so the server's output cannot split a line.
-            end = self._pending.rfind(b"\n", 0, select.PIPE_BUF) + 1 or self._pending.find(b"\n") + 1
-            data = bytes(self._pending[:end])
-        if not data:
+            lines = _first_lines(self._pending)
+        if not lines:
             self._loop.stop()
             return
-        _write_all(self._stderr, data)
+        _write_all(self._stderr, lines)
         with self._changed:
-            del self._pending[:end]
+            del self._pending[: len(lines)]
+            if self._dropped:
+                self._pending += self._format_warning(f"stderr was blocked, dropped {self._dropped} log lines")
+                self._dropped = 0
             self._changed.notify_all()
-            # The warning comes back through this buffer, so it needs room. Its handler never blocks.
-            if self._lost_lines and not self._pending:
-                logger.warning("stderr was blocked, %d lines of the log are lost", self._lost_lines)
-                self._lost_lines = 0
+
+
+def _first_lines(data: bytearray) -> bytes:
+    """Return as many lines as a pipe takes in one piece, but at least one. The server's output could split more."""
+    last_newline = data.rfind(b"\n", 0, select.PIPE_BUF)
+    if last_newline == -1:
+        last_newline = data.find(b"\n")
+    return bytes(data[: last_newline + 1])
 
 
 def _write_all(target: int, data: bytes) -> None:

@@ -24,7 +24,7 @@ import pytest
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
-from litefs_django._litefs.supervisor.processes import on_primary
+from litefs_django._litefs.supervisor.processes import on_primary, stderr_buffer
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
@@ -33,6 +33,7 @@ from litefs_django._litefs.supervisor.processes.on_primary import CommandRunner,
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from litefs_django._litefs.system.log_format import AS_EVENT
+from litefs_django._litefs.system.threads import run_in_thread
 from tests.support.machine import wait_until
 
 IGNORE_SIGTERM = (
@@ -211,29 +212,39 @@ class TestOutput:
         output.close(5)
         os.close(writer)
 
-    def test_lines_are_read_while_stderr_blocks(self, printed: Printed, caplog: pytest.LogCaptureFixture) -> None:
-        output, read = printed
+    def test_lines_are_read_while_stderr_blocks(self) -> None:
+        reader, writer = os.pipe()
+        output = Output("web1", writer)
         seen: list[bytes] = []
         command = [sys.executable, "-c", "for number in range(20000): print(number, 'x' * 50)"]
         with open(output.open("litefs", seen.append), "wb") as source:
             subprocess.run(command, stdout=source, check=True, timeout=30)
         wait_until(lambda: len(seen) == 20000, "all lines are read")
-
-        def count_lines() -> int:
-            lost = re.findall(r"stderr was blocked, (\d+) lines", caplog.text)
-            return read().count("x\n") + sum(map(int, lost))
-
-        wait_until(lambda: count_lines() == 20000, "each line is written, or counted as lost")
-        assert read().count("x\n") < 20000
-
-    def test_a_burst_loses_no_lines(self, tmp_path: Path) -> None:
-        with (tmp_path / "log").open("wb") as log:
-            output = Output("web1", log.fileno())
-            with open(output.open("primary-1"), "wb") as source:
-                source.writelines(b"%d\n" % number for number in range(50000))
+        with open(reader) as stderr:
+            text = run_in_thread(stderr.read)
             output.close(30)
-        lines = (tmp_path / "log").read_text().splitlines()
-        assert [int(line.split()[-1]) for line in lines] == list(range(50000))
+            os.close(writer)
+            log = text.result(30)
+        dropped = re.findall(r"WARNING web1 litefs_run \| stderr was blocked, dropped (\d+) log lines", log)
+        assert dropped
+        assert log.count("x\n") + sum(map(int, dropped)) == 20000
+
+    def test_a_slow_stderr_loses_no_lines(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The lines of one read take longer than a blocked stderr is waited for."""
+        written = bytearray()
+
+        def write_slowly(target: int, lines: bytes) -> None:
+            time.sleep(0.02)
+            written.extend(lines)
+
+        monkeypatch.setattr(stderr_buffer, "_CAPACITY", 1)
+        monkeypatch.setattr(stderr_buffer, "_write_all", write_slowly)
+        lines = b"line\n" * 60000
+        buffer = stderr_buffer.StderrBuffer(2, str.encode)
+        buffer.write(lines)
+        buffer.write(b"last\n")
+        buffer.close(30)
+        assert written == lines + b"last\n"
 
 
 @pytest.fixture
