@@ -6,7 +6,6 @@ import os
 import re
 import resource
 import signal
-import sqlite3
 import stat
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from tests.support.applications import IDLE, READER, WRITERS, acknowledged, pyth
 from tests.support.bare_node import search_path
 from tests.support.machine import free_ports, mount_points, suspend, unmount
 from tests.support.node import DATABASE, Node
+from tests.support.plain import select, write
 
 
 @pytest.mark.slow
@@ -40,17 +40,14 @@ def test_litefs_hangs(node: Node) -> None:
     node.assert_nothing_left()
 
 
-def execute(node: Node, *statements: str) -> list[tuple[object]]:
-    with closing(sqlite3.connect(node.database(), isolation_level=None, timeout=20)) as connection:
-        return [row for statement in statements for row in connection.execute(statement)]
-
-
 def fail_in_a_commit(node: Node) -> None:
     """Shrink the database, which makes LiteFS fail. Wait for a new LiteFS."""
-    execute(node, "PRAGMA journal_mode = WAL", "CREATE TABLE t (x)", "INSERT INTO t VALUES (randomblob(3000000))")
-    execute(node, "DELETE FROM t")
+    write(node, "PRAGMA journal_mode = WAL")
+    write(node, "CREATE TABLE t (x)")
+    write(node, "INSERT INTO t VALUES (randomblob(3000000))")
+    write(node, "DELETE FROM t")
     with node.remounting():
-        execute(node, "VACUUM")
+        write(node, "VACUUM")
 
 
 @pytest.mark.exhaustive
@@ -61,9 +58,9 @@ def test_vacuum_without_django(node: Node) -> None:
     node.wait_for_line("Do not run VACUUM")
     node.wait_for_line("LiteFS exited: SIGKILL")
     node.wait_for(node.is_primary, "the node can write")
-    execute(node, "INSERT INTO t VALUES (1)")
-    assert execute(node, "SELECT x FROM t") == [(1,)]
-    assert execute(node, "PRAGMA integrity_check") == [("ok",)]
+    write(node, "INSERT INTO t VALUES (1)")
+    assert select(node.database(), "SELECT x FROM t") == [1]
+    assert select(node.database(), "PRAGMA integrity_check") == ["ok"]
     assert node.stop() == 0
 
 
