@@ -161,7 +161,7 @@ def _measure(options: dict[str, Any], event: Event, rounds: int) -> dict[str, An
 def _round(cluster: Cluster, writers: Writers, event: Event) -> float:
     writers.wait_until_all_write()
     if cluster.election == "raft":
-        cluster.wait_for(lambda: all(node.node_file.is_voting() for node in cluster.nodes), "all nodes vote")
+        cluster.wait_for(lambda: all(node.is_voting() for node in cluster.nodes), "all nodes vote")
     primary = cluster.wait_settled()
     others = cluster.others(primary)
     with Readers([_standby(primary, others)], 8, (0.19, 0.21)) if primary.server else nullcontext():

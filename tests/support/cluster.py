@@ -236,7 +236,7 @@ class Cluster(CleanedUp):
 
     def wait_voting(self) -> None:
         """Wait until all running nodes vote, as a failover needs. A node votes one LEASE_TTL after its restart."""
-        self.wait_for(lambda: all(node.node_file.is_voting() for node in self.nodes if node.is_running), "all vote")
+        self.wait_for(lambda: all(node.is_voting() for node in self.nodes if node.is_running), "all vote")
 
     def wait_equal(self, *names: str, among: Sequence[Node] = ()) -> None:
         """Wait until all nodes have the same position in each of these databases."""

@@ -288,6 +288,10 @@ class Node(Processes, Endpoint):
     def votes(self) -> bool:
         return bool(self.lease_status().get("votes"))
 
+    def is_voting(self) -> bool:
+        """Return True if the node votes according to the node file, or to its status for a release that is too old."""
+        return self.votes() if is_supervisor_too_old(self.run_path) else self.node_file.is_voting()
+
     def is_primary(self) -> bool:
         """Return True if the node can write."""
         with suppress(MountError):

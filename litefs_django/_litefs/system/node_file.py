@@ -20,8 +20,6 @@ replaces it with a new file. It has these words (shared_words.py):
 
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
-
-A supervisor of format 5 or older writes fewer words. Readers reject its file, too.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ from pathlib import Path
 from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 NAME = "node"
-FORMAT = 0x4C46_444A_0007_0050  # "LFDJ", version 7, at least 80 bytes
+FORMAT = 0x4C46_444A_0009_0000  # "LFDJ", version 9
 HEARTBEAT = 0.25  # seconds between heartbeats
 LEASE_HEARTBEAT = 0.1  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing

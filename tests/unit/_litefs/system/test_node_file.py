@@ -162,15 +162,16 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     writer.set_stalled(True)
     clock[0] = 2000
     lease.beat()
-    words = (0x4C46_444A_0007_0050, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
+    words = (0x4C46_444A_0009_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
     assert struct.unpack("=13Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1)
 
 
-@pytest.mark.parametrize("words", [10, 11], ids=["format 1", "format 5"])
+@pytest.mark.parametrize("words", [10, 13], ids=["format 1", "format 8"])
 def test_supervisor_that_is_too_old(writer: NodeFileWriter, tmp_path: Path, clock: list[int], words: int) -> None:
     assert not is_supervisor_too_old(tmp_path)
     (tmp_path / "old").mkdir()
-    (tmp_path / "old" / "node").write_bytes(writer.path.read_bytes()[: 8 * words])
+    old_version = struct.pack("=Q", 0x4C46_444A_0007_0050)
+    (tmp_path / "old" / "node").write_bytes(old_version + writer.path.read_bytes()[8 : 8 * words])
     reader = NodeFile(tmp_path / "old")
     assert is_supervisor_too_old(tmp_path / "old")
     assert reader.generation() is None
