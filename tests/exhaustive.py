@@ -59,7 +59,7 @@ GALLERY = "tests/system/third_party/test_gallery.py"
 FIRST_YEAR = "test_first_year.py::test_first_year"
 REPLACEMENTS = "test_three_machines.py::test_replacing_the_primary"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
-LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
+RESCUED_FILES = "test_upgrade.py::test_files_are_rescued"
 
 # CI runs these only on the newest Django, apart from `near_django` in tox.ini.
 ALSO_ON_OLDEST = [
@@ -100,10 +100,10 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_interruptions.py", "test_large.py"),
     ],
     "machines: upgrades and installing": [
-        on_machines("test_upgrade.py", "test_installing.py", without=(*LONG_UPGRADES, STOPPED_UPGRADES)),
+        on_machines("test_upgrade.py", "test_installing.py", without=(RESCUED_FILES, STOPPED_UPGRADES)),
     ],
-    "machines: two versions and rescued files": [
-        on_machines(*LONG_UPGRADES),
+    "machines: rescued files": [
+        on_machines(RESCUED_FILES),
     ],
     "machines: the first year": [
         on_machines(FIRST_YEAR),

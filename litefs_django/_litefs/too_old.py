@@ -18,5 +18,7 @@ def is_supervisor_too_old(run_path: Path) -> bool:
         version, heartbeat = struct.unpack_from("=2Q", content)
     except (OSError, struct.error):
         return False
+    if version >= node_file.FORMAT:
+        return False
     # A heartbeat in the future is from before the machine's last start.
-    return version < node_file.FORMAT and 0 <= node_file.boottime_ns() - heartbeat < node_file.STALE_NS
+    return 0 <= node_file.boottime_ns() - int(heartbeat) < node_file.STALE_NS

@@ -1,4 +1,4 @@
-"""Earlier releases, each named after its commit. The last two run beside this code, and the data of each opens."""
+"""Earlier releases, each named after its commit. The nodes refuse all of them, but open their data."""
 
 from __future__ import annotations
 
@@ -18,12 +18,10 @@ RELEASES = (
     "001e453a",
     "d11d0409",  # the last one whose standby confirms from memory
     "585e50f7",  # adds the standby's spool and the shared directories
+    "5f22fe77",  # adds the ids of forwarded requests, and version 2 of the spool
 )
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES[:6]
 LAST = RELEASES[-1]
-# The package decides these two: `hello.is_too_old`, `is_supervisor_too_old` and `OLDEST_MACHINE_FORMAT`.
-NEWEST_REFUSED = FIFTH
-OLDEST_ACCEPTED = SIXTH
 
 # Some releases need these, and this version does not.
 FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"', "mfusepy~=3.2.0")
@@ -41,11 +39,6 @@ os.copy_file_range = lambda source, target, count: os.sendfile(target, source, N
 def since(oldest: str) -> tuple[str, ...]:
     """Return this release and all later ones."""
     return RELEASES[RELEASES.index(oldest) :]
-
-
-def refused_since(oldest: str) -> tuple[str, ...]:
-    """Return this release and the later ones that are too old to run beside this code."""
-    return RELEASES[RELEASES.index(oldest) : RELEASES.index(OLDEST_ACCEPTED)]
 
 
 def unpack(release: str, directory: Path) -> Path:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.released import LAST, OLDEST_ACCEPTED, since
+from tests.released import since
 
 slow = partial(pytest.param, marks=pytest.mark.slow)
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
@@ -18,14 +18,5 @@ uvicorn_is_exhaustive = pytest.mark.parametrize("server", ["gunicorn", exhaustiv
 
 
 def releases_since(oldest: str) -> pytest.MarkDecorator:
-    """Run a test with each `release` from this one on. CI runs only the last."""
-    return pytest.mark.parametrize("release", [each if each == LAST else exhaustive(each) for each in since(oldest)])
-
-
-def older_releases(oldest: str) -> pytest.MarkDecorator:
-    """Run a test with each `release` from this one on, except the last. CI runs none."""
-    return pytest.mark.parametrize("release", [exhaustive(each) for each in since(oldest) if each != LAST])
-
-
-# For tests that run an earlier release beside this code.
-accepted_releases = releases_since(OLDEST_ACCEPTED)
+    """Run a test with each `release` from this one on. CI runs none: it opens the frozen data instead."""
+    return pytest.mark.parametrize("release", [exhaustive(each) for each in since(oldest)])

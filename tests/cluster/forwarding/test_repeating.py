@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import RELEASES, unpack
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Reply
 from tests.support.fixtures import MakeCluster
@@ -21,7 +20,6 @@ from tests.support.visitor import Visitor
 
 VIEWS = {"PAGES": "all", "ROOT_URLCONF": "tests.support.project.repeat_views"}
 SECOND = "second.sqlite3"
-WITHOUT_IDS = RELEASES[6]  # format 7
 
 CALL = """
 import django, sys
@@ -180,24 +178,3 @@ def test_litefs_dies_under_a_live_server(
     primary.wait_for(primary.logged, "the view has failed")
     primary.start()
     assert (reply.result().status, primary.tags()) == (status, ["held"] * rows)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old_node", ["primary", exhaustive("successor")])
-def test_beside_the_last_release(make_cluster: MakeCluster, requests: Requests, tmp_path: Path, old_node: str) -> None:
-    """That release stores no ids and looks for none, so nothing is sent twice."""
-    cluster = make_cluster(server="gunicorn", django=VIEWS, FORWARDING_TIMEOUT=90)
-    first, second, sender = cluster.nodes
-    sender.member["PRIORITY"] = 0
-    (first if old_node == "primary" else second).install(unpack(WITHOUT_IDS, tmp_path / "release"))
-    cluster.start()
-    cluster.wait_voting()
-    if not first.is_primary():
-        cluster.promote(first)
-    assert requests.send(sender, "before", "write").result().status == 200
-    reply = requests.send(sender, "held", "write,wait")
-    first.wait_for_line("holds held")
-    first.kill("all")
-    assert reply.result().status == 504
-    assert requests.send(sender, "after", "write").result().status == 200
-    assert (runs(cluster, "held"), second.tags()) == (1, ["before", "held", "after"])

@@ -12,10 +12,8 @@ import pytest
 
 from litefs_django._litefs.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
-from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
-from tests.support.machine import fill_disk, small_disk
 from tests.support.node import Node
 from tests.support.verdicts import check_duration
 
@@ -153,19 +151,6 @@ def test_a_single_node_keeps_a_message_until_it_can_send(make_cluster: MakeClust
         node.manage.write_text(script)
         cluster.start()
         owner.expect("Resolved: problem with node1", "It broke.")
-
-
-@pytest.mark.exhaustive
-def test_sender_with_a_full_disk_beside_the_last_release(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    cluster = make_cluster(2, network=True, disks=lambda path: small_disk(path, 32), LEASE_TTL=5)
-    old, new = cluster.nodes
-    old.install(unpack(LAST, tmp_path / "released"))
-    with alerting(cluster, new) as owner:
-        cluster.promote(old)
-        filler = fill_disk(new.data)
-        owner.expect("Problem with node2", "Sent by node2", "(disk-full)")
-        filler.unlink()
-        owner.expect("Resolved: problem with node2")
 
 
 @pytest.mark.exhaustive

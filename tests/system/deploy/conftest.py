@@ -36,7 +36,7 @@ LOG = (
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """CI runs other stages beside the first tests, which need only one core."""
-    items.sort(key=lambda item: not item.name.startswith(("test_loss_of_all_machines", "test_upgrade_and_rollback")))
+    items.sort(key=lambda item: not item.name.startswith(("test_loss_of_all_machines", "test_upgrade_from")))
 
 
 @pytest.fixture(scope="session")

@@ -107,10 +107,10 @@ def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
     project.deploy("manage", "shell", "--command=Entry.objects.get().picture.delete()")
     urls = {text: upload(machines, text) for text in ("first", "second")}
     project.variables = {}
+    project.deploy("--noinput")  # the upgrade stops all nodes
     with visitors(machines, *ALL) as visits:
         with project.interrupted("move-uploads"):
             has_copy = "/srv/litefs-site/current/run sh -c 'ls /var/lib/litefs-site/directories/media/private/*'"
-            # The command first deploys this version, and then installs the next release.
             wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=900)
         urls["meanwhile"] = upload(machines, "meanwhile")
         output = project.deploy("move-uploads", "--noinput")

@@ -8,7 +8,6 @@ import shutil
 
 import pytest
 
-from tests.released import LAST, unpack
 from tests.support.machine import ROOT
 from tests.support.markdown import code_after
 from tests.system.deploy.machines import Machines
@@ -63,14 +62,12 @@ def check_firewall(machines: Machines) -> None:
         assert [can_connect("nobody"), can_connect("litefs-site")] == [False, True]
 
 
-def test_a_release_of_an_earlier_version_is_installed_again(project: Project, machines: Machines) -> None:
+def test_the_previous_release_is_installed_again(project: Project, machines: Machines) -> None:
     machines.set_hosts({DOMAIN: [1]})
     machines.preinstall()
     machines.boot(1)
-    project.variables = {"PYTHONPATH": str(unpack(LAST, machines.directory / "released"))}
     project.deploy(*FIRST)
     shutil.rmtree(machines.wheels / "built")
-    project.variables = {}
     project.next_release()
     project.deploy()
     machines.run(1, "rm -r $(readlink /srv/litefs-site/previous/venv)")

@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import FOURTH, LAST, OLDEST_ACCEPTED, THIRD, refused_since, since, unpack
+from tests.released import FIFTH, FOURTH, LAST, THIRD, unpack
 from tests.support.machine import wait_until
-from tests.support.variants import exhaustive
 from tests.system.deploy.machines import COMPUTER, Machines, image_with_packages
 from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
-from tests.system.deploy.saved_site import GO, MODELS, WAITING_OPERATION, page, primary
+from tests.system.deploy.saved_site import MODELS, page, primary
 
 STATE = "/var/lib/litefs-site"
 CADDY = "/var/lib/caddy/.local/share/caddy"
@@ -61,34 +60,27 @@ def deploy_without_list_of_files(project: Project, *numbers: int) -> None:
 
 
 @pytest.mark.parametrize("debian", [12])
-@pytest.mark.parametrize(
-    ("release", "numbers"),
-    [
-        pytest.param(LAST, [1], id="one"),
-        exhaustive(LAST, [1, 2, 3], id="three"),
-        exhaustive(OLDEST_ACCEPTED, [1, 2, 3], id="three of the oldest"),
-    ],
-)
-def test_upgrade_and_rollback(project: Project, machines: Machines, release: str, numbers: list[int]) -> None:
-    deploy_with(release, project, *numbers)
+def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> None:
+    deploy_with(LAST, project, 1)
     project.variables = {}
-    with visitors(machines, *numbers) as visits:
+    as_site(machines, 1, f"python manage.py shell --command '{SAVE_UPLOAD}'")
+    with visitors(machines, 1):
         project.next_release()
-        assert "Migrations: none." in project.deploy("--dry-run")
-        project.deploy()
-        assert {page(machines, number)["release"] for number in numbers} == {2}
-        as_site(machines, 1, "ls __pycache__/manage.*.pyc")  # compiled and synced, although nothing imports it
-        machines.run(1, f"ls {CADDY}/litefs-copies/certificates/*/*/*.crt")
-        project.deploy("rollback")
-        assert {page(machines, number)["release"] for number in numbers} == {1}
-    assert visits.failures == []
+        output = project.deploy("--noinput")
+        assert "the deploy stops all nodes" in output
+        assert output.endswith("Healthy.\n")
+        assert "its litefs_django is too old" in project.deploy("rollback", code=1)
+    assert page(machines, 1)["release"] == 2
+    assert as_site(machines, 1, f"python manage.py shell --verbosity 0 --command '{READ_UPLOAD}'") == "b'kept'\n"
+    as_site(machines, 1, "ls __pycache__/manage.*.pyc")  # compiled and synced, although nothing imports it
     assert project.deploy("secret-key").splitlines()[-1] == as_site(machines, 1, "printf $SECRET_KEY")
-    machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")  # the repair outlasts the rollback
+    machines.run(1, f"ls {CADDY}/litefs-copies/certificates/*/*/*.crt")
+    machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")
     wait_until(lambda: request(machines, 1)[0] == 200, "it serves")
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", refused_since(THIRD))
+@pytest.mark.parametrize("release", [THIRD, FIFTH, LAST])
 def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines, release: str) -> None:
     numbers = (1, 2, 3)
     deploy_with(release, project, *numbers)
@@ -173,39 +165,6 @@ def test_deploy_repairs_a_caddy_that_systemd_has_given_up(project: Project, mach
     machines.wait_for(1, "systemctl start caddy; systemctl is-failed caddy")
     project.variables = {}
     assert project.deploy("--noinput").endswith("Healthy.\n")
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", since(OLDEST_ACCEPTED))
-def test_two_versions_take_turns(project: Project, machines: Machines, release: str) -> None:
-    """This version finishes an interrupted rollback on machines of an earlier one."""
-    deploy_with(release, project, 1, 2, 3)
-    old = project.variables
-    project.append(MODELS, "    stars = models.IntegerField(default=3)")
-    project.manage("makemigrations", "--name=stars")
-    project.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))
-    project.next_release()
-    project.deploy("--noinput")
-    with visitors(machines, 1, 2, 3) as visits:
-        project.variables = {}
-        first = primary(machines)
-        with project.interrupted("rollback"):
-            machines.wait_for(first, "test -e /var/tmp/migrating")
-        machines.run(first, GO)
-        visits.wait_for_more()
-        assert "litefs_deploy rollback\n" in project.deploy("status", code=1)
-        project.deploy("rollback")
-        assert [page(machines, number)["release"] for number in (1, 2, 3)] == [1] * 3
-
-        project.deploy("--noinput")
-        project.next_release()
-        project.variables = old
-        project.deploy()
-        for project.variables in ({}, old):
-            project.deploy("--rollback")  # both versions have the flag
-            assert [page(machines, number)["release"] for number in (1, 2, 3)] == [2] * 3
-            project.deploy()
-    assert visits.failures == []
 
 
 @pytest.mark.exhaustive

@@ -49,7 +49,7 @@ def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: l
         return run_with_settings(tmp_path / release, "SECRET_KEY = 'new'" if release == "b" else earlier, words)
 
     # Each format has its own way to read the keys.
-    facts = Facts(stored=["a", "b"], formats={"a": layout.OLDEST_MACHINE_FORMAT, "b": layout.MACHINE_FORMAT})
+    facts = Facts(stored=["a", "b"], formats={"a": 10, "b": layout.MACHINE_FORMAT})
     assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
 
 

@@ -14,8 +14,8 @@ from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
 # The version of this release's messages, and the oldest version that it supports.
-VERSION = 1
-OLDEST_VERSION = 1
+VERSION = 2
+OLDEST_VERSION = 2
 # `Hello.grants` of a node that has not announced its positions yet.
 NOT_ANNOUNCED = -1
 
@@ -103,11 +103,6 @@ class Hello:
         content["distances"] = _read_seconds(content.get("distances", {}))
         content["priority"] = int(content.get("priority", DEFAULT_PRIORITY))
         return from_json(cls, content)
-
-
-def is_too_old(message: Message) -> bool:
-    """Return True for a hello of format 5 or older. Formats up to 6 all send version 1, but only 6 has this field."""
-    return "unawaited" not in message
 
 
 def disagreement(this: str, ours: Hello, other: str, theirs: Hello) -> str:

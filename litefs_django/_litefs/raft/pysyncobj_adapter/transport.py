@@ -38,7 +38,6 @@ from litefs_django._litefs.raft.links.hello import (
     Hello,
     HelloTimes,
     disagreement,
-    is_too_old,
     without_times,
 )
 from litefs_django._litefs.raft.rules import state as states
@@ -288,7 +287,7 @@ class LeaseTransport(Transport):
         """Accept the node as a peer, or refuse it."""
         self._last_hellos[node] = self._hello_content(message)
         hello, problem = self._read_hello(node, message)
-        if hello is not None and not problem and is_too_old(message):
+        if hello is not None and not problem and message.get("version", 0) < OLDEST_VERSION:
             problem = f"{node.id} runs a version of litefs_django that is too old for this one. {UPGRADE_HINT}"
             self._owner.on_too_old(node.id, hello)
         self._record_problem(node, problem)
@@ -304,7 +303,7 @@ class LeaseTransport(Transport):
 
     def _read_hello(self, node: Node, message: Message) -> tuple[Hello | None, str]:
         """Return the hello if it is readable, and the reason to refuse its node, if any."""
-        if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
+        if message.get("oldest_version", 0) > VERSION:
             return None, f"{node.id} runs an incompatible version of litefs_django. Run the same version on all nodes."
         hello = None
         try:

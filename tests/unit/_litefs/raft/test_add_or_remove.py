@@ -219,11 +219,11 @@ def test_members_that_have_not_continued_get_the_forked_list(start: Start) -> No
 
 
 def make_too_old(cluster: SimulatedCluster, *names: str) -> None:
-    """Remove a field from the hellos that these nodes send to the others."""
+    """Give the hellos that these nodes send to the others the version of format 8."""
 
     def loses(sender: str, receiver: str, message: Message) -> bool:
-        if sender in names and receiver not in names:
-            message.pop("unawaited", None)
+        if sender in names and receiver not in names and message["type"] == "hello":
+            message.update(version=1, oldest_version=1)
         return False
 
     cluster.loses = loses

@@ -9,11 +9,13 @@ import pytest
 
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import MACHINE_FORMAT
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import advice, copy, interrupted, power_on
 from tests.unit.deploy.model.world import World, code_of
 
 RESTORE = "restore 2020-12-24T17:59"
+LAST = 11  # the machine format of the last release
 
 
 @pytest.fixture
@@ -34,7 +36,7 @@ def served(world: World) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "code"), [(1, "B"), (2, "N"), (3, "B")])
 def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: str) -> None:
-    start = deployed_with(9, count)
+    start = deployed_with(LAST, count)
     end = copy(start)
     assert owner.run(end, code)[0] == 0
     assert (served(end), end.wrongs) == ([code] * count, set())
@@ -46,8 +48,9 @@ def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: st
         assert (world.outcome(world.names), world.wrongs) == (end.outcome(end.names), set()), where
 
 
-def test_the_nodes_stop_only_with_consent(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = deployed_with(9)
+@pytest.mark.parametrize("format", [10, LAST])
+def test_the_nodes_stop_only_with_consent(owner: Owner, monkeypatch: pytest.MonkeyPatch, format: int) -> None:
+    world = deployed_with(format)
     plan = owner.run(world, "B --dry-run")[1]
     assert "Migrations: credit." in plan
     assert "so the deploy stops all nodes" in plan
@@ -59,7 +62,7 @@ def test_the_nodes_stop_only_with_consent(owner: Owner, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(("task", "has_stopped"), [("rehearse_exported", False), ("trial", True)])
 def test_the_old_release_serves_after_a_failed_trial(owner: Owner, task: str, has_stopped: bool) -> None:
-    world = deployed_with(9)
+    world = deployed_with(LAST)
     world.failing_task = task
     assert owner.run(world, "B")[0] == 1
     assert ("web1 stop" in world.log) == has_stopped
@@ -67,7 +70,7 @@ def test_the_old_release_serves_after_a_failed_trial(owner: Owner, task: str, ha
 
 
 def test_a_release_that_fails_after_the_switch_needs_a_correction(owner: Owner) -> None:
-    world = deployed_with(9)
+    world = deployed_with(LAST)
     code, output = owner.run(world, "F")
     assert (code, advice(owner, world)) == (1, "")
     assert "Deploy a correction" in output
@@ -76,7 +79,7 @@ def test_a_release_that_fails_after_the_switch_needs_a_correction(owner: Owner) 
 
 
 def test_a_machine_that_has_missed_the_upgrade_stops_alone(owner: Owner) -> None:
-    world = deployed_with(9)
+    world = deployed_with(LAST)
     world.cut_power("web3")
     owner.run(world, "N")
     world.power_on("web3")
@@ -85,44 +88,36 @@ def test_a_machine_that_has_missed_the_upgrade_stops_alone(owner: Owner) -> None
     assert (served(world), world.wrongs) == (["N"] * 3, set())
 
 
-def test_an_old_litefs_run_counts_also_under_a_later_release(owner: Owner) -> None:
-    world = deployed_with(10)
-    world.formats["Z"] = 9
-    for disk in world.disks.values():
-        disk.started = disk.previous
-    assert "stops all nodes" in owner.run(world, "B")[1]
-    assert (served(world), world.wrongs) == (["B"] * 3, set())
-
-
 @pytest.mark.parametrize(
     "command", ["rollback", RESTORE, "download", "restart web1", "upgrade-os", "remove web1", "replace web1"]
 )
 def test_subcommands_name_the_deploy(owner: Owner, command: str) -> None:
-    world = deployed_with(9, 4)
+    world = deployed_with(LAST, 4)
     code, output = owner.run(world, command)
     assert (code, world.log) == (1, [])
     assert "too old for this command. Deploy first" in output
 
 
 def test_the_status_works(owner: Owner) -> None:
-    code, output = owner.run(deployed_with(9), "status")
+    code, output = owner.run(deployed_with(LAST), "status")
     assert code == 0
     assert "A deploy upgrades it." in output
 
 
 def test_no_way_leads_back_to_a_release_that_is_too_old(owner: Owner) -> None:
-    world = deployed_with(9)
+    world = deployed_with(LAST)
     owner.run(world, "B")
+    steps = len(world.log)
     code, output = owner.run(world, "rollback")
-    assert code == 1
+    assert (code, world.log[steps:]) == (1, [])
     assert "its litefs_django is too old" in output
     assert "will apply its later migrations" in owner.run(world, RESTORE)[1]
     assert served(world) == ["B"] * 3
 
 
 @pytest.mark.parametrize("way_back", ["rollback", RESTORE])
-def test_format_10_upgrades_and_returns_while_it_serves(owner: Owner, way_back: str) -> None:
-    world = deployed_with(10)
+def test_the_present_format_deploys_and_returns_while_it_serves(owner: Owner, way_back: str) -> None:
+    world = deployed_with(MACHINE_FORMAT)
     assert "Migrations: credit." in owner.run(world, "B --dry-run")[1]
     assert "17:59:00 JST" in owner.run(world, f"{RESTORE} --dry-run")[1]
     for command, expected in (("B", "B"), (way_back, "A")):

@@ -422,7 +422,7 @@ class World:
     def check_run(self, name: str, release: str, task: str, *, uses_mount: bool) -> None:
         if release not in self.disks[name].releases:
             raise Failed(f"{release} is not installed")
-        if task == self.failing_task or (task in _NEW_TASKS and self.format(release) < MACHINE_FORMAT):
+        if task == self.failing_task or (task in _NEW_TASKS and self.format(release) <= 10):
             raise Failed(f"{task} fails")
         is_beside_old = self.runs(name) and self.is_too_old(self.disks[name].started)
         if is_beside_old and self.format(release) == MACHINE_FORMAT and uses_mount:
