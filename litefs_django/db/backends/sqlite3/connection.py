@@ -197,6 +197,7 @@ class GuardedConnection(ConnectionGuards):
         if readonly or not self.is_writable:
             blob = self._open_blob_for_reading(*args, **kwargs)
         elif self.in_transaction:
+            self.has_opened_blob = True
             blob = self.run(StatementKind.WRITE, lambda: open_blob(*args, readonly=False, **kwargs))
         else:
             # SQLite would commit when the blob is closed, without `run`.

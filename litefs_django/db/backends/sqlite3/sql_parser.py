@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -165,12 +165,15 @@ def is_empty(sql: str) -> bool:
     return bool(_NOTHING.fullmatch(sql))
 
 
-@contextmanager
-def _refusing(refused: int, found: list[tuple[Any, ...]]) -> Iterator[sqlite3.Connection]:
-    """Yield an empty database on which SQLite only parses this action. Add its arguments to `found`; ignore errors.
+def _find_arguments(refused: int, parse: Callable[[sqlite3.Connection], object]) -> tuple[Any, ...] | None:
+    """Call `parse` with an empty database, and return the arguments of the action `refused`. Ignore SQLite's errors.
 
     The authorizer gets the arguments, and forbids to run the statement (sqlite3_set_authorizer).
+
+    This must not be a @contextmanager. On Python 3.12 and early releases of 3.13, an error that a generator suppresses
+    stays in a reference cycle. Its traceback would keep the site's cursor and statement open until a collection.
     """
+    found: list[tuple[Any, ...]] = []
 
     def authorize(action: int, *arguments: str | None) -> int:
         if action != refused:
@@ -180,35 +183,36 @@ def _refusing(refused: int, found: list[tuple[Any, ...]]) -> Iterator[sqlite3.Co
 
     with closing(sqlite3.connect(":memory:")) as scratch, suppress(sqlite3.Error):
         scratch.set_authorizer(authorize)
-        yield scratch
+        parse(scratch)
+    return found[0] if found else None
 
 
 @lru_cache(maxsize=256)
 def parse_pragma(sql: str) -> Pragma | None:
     """Return the PRAGMA that this PRAGMA or EXPLAIN statement runs, None if it runs none."""
-    found: list[tuple[Any, ...]] = []
-    with _refusing(sqlite3.SQLITE_PRAGMA, found) as scratch:
+
+    def parse(scratch: sqlite3.Connection) -> None:
         try:
             scratch.execute(sql)
         except sqlite3.OperationalError as error:
             # A PRAGMA of an attached database. The error quotes its name as the statement does.
             scratch.execute(f"ATTACH ':memory:' AS {str(error).removeprefix('unknown database ')}")
             scratch.execute(sql)
-    if not found:
+
+    arguments = _find_arguments(sqlite3.SQLITE_PRAGMA, parse)
+    if arguments is None:
         return None
-    name, value, schema, _ = found[0]
+    name, value, schema, _ = arguments
     return Pragma(name.lower(), value, schema)
 
 
 def attached_file(sql: str, parameters: Any) -> str | None:
     """Return the file that this ATTACH opens, None if it is an expression."""
-    found: list[tuple[Any, ...]] = []
-    with _refusing(sqlite3.SQLITE_ATTACH, found) as scratch:
-        scratch.execute(sql, parameters)
-    if not found:
+    arguments = _find_arguments(sqlite3.SQLITE_ATTACH, lambda scratch: scratch.execute(sql, parameters))
+    if arguments is None:
         return None
     # The authorizer gets the file's name only if it is a literal.
-    file: str | None = found[0][0]
+    file: str | None = arguments[0]
     if file is None and _ATTACH_PARAMETER.search(sql):
         values = list(parameters.values() if isinstance(parameters, Mapping) else parameters)
         return str(values[0]) if len(values) == 1 else None

@@ -84,7 +84,7 @@ class Transaction:
         if not self._role.is_writable:
             return self._run_on_replica(kind, statement)
         statement = partial(self._run_watched, statement)
-        if self.locks.has_commit_lock and self.commits_itself(kind) and self._is_nested():
+        if self.commits_itself(kind) and self.is_nested():
             # A function that SQLite calls inside another write runs this one; they commit together.
             return statement()
         earlier = self.confirmation.pending
@@ -116,13 +116,15 @@ class Transaction:
             return False
         return kind is StatementKind.WRITE or (kind is StatementKind.DML and self.connection.isolation_level is None)
 
-    def _is_nested(self) -> bool:
-        """Return True if this thread is inside another `run` of this transaction.
+    def is_nested(self) -> bool:
+        """Return True if this thread is inside another `run` of this transaction, which commits.
 
         A nested write skips its confirmation, so a wrong True could report a lost commit as saved. Two signals in a row
         can interrupt any cleanup, and leave a flag, a counter or a lock behind. The stack needs no cleanup.
         """
-        # Frame 0 is this method, and frame 1 is the `run` that asks.
+        if not self.locks.has_commit_lock:
+            return False
+        # Frame 0 is this method, and frame 1 is its caller, which may be `run` itself.
         for frame, _ in walk_stack(sys._getframe(2)):
             if frame.f_code is Transaction.run.__code__ and frame.f_locals["self"] is self:
                 return True
