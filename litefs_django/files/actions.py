@@ -18,16 +18,18 @@ from django.conf import settings
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage, Storage, default_storage
 from django.core.management.base import CommandError, OutputWrapper
-from django.db import DataError, connections, router
+from django.db import DatabaseError, DataError, connections, router
 from django.db.models import FileField, Model
 from django.utils.timezone import now
 
 from litefs_django import conf
+from litefs_django._litefs.errors import MountError
 from litefs_django.checks.setups import is_shared, uploads_directory
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import read_only_copies, thumbnails
+from litefs_django.files.added_databases import find_added, temporary_alias
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.progress import InterruptibleProgress
@@ -62,13 +64,12 @@ class Actions:
     def find_unused(self, *, delete: bool, keep: Sequence[str]) -> None:
         """Print the files that no row refers to, except those that match a pattern in `keep`."""
         keep = [*keep, *thumbnails.patterns()]
-        # A failover may undo what this node has read, so a deletion needs the cluster's confirmation.
+        names = _used_names(is_confirmed=delete)
         if self._shared is None:
             with confirmed_reads([router.db_for_write(MediaFile)] if delete else []):
-                self._list(_unused_in_database(_used_in_database(), keep), delete=delete)
+                self._list(_unused_in_database(_as_stored(names), keep), delete=delete)
         else:
-            with confirmed_reads(conf.databases() if delete else []):
-                used = {_normalized(name) for name in _used_names() if name}
+            used = {_normalized(name) for name in names}
             self._list(_unused_on_disk(self._shared, used, keep), delete=delete)
 
     def _list(self, files: UnusedFiles, *, delete: bool) -> None:
@@ -151,8 +152,46 @@ def _shared_storage() -> FileSystemStorage | None:
     return FileSystemStorage(settings.MEDIA_ROOT) if is_root_shared else None
 
 
-def _used_names() -> set[str]:
-    """Return the names of all files that a row in any database refers to."""
+def _used_names(*, is_confirmed: bool) -> set[str]:
+    """Return the names of all files that a row in any database refers to. Raise CommandError if some may be missing.
+
+    A failover may undo what this node has read, so a deletion needs `is_confirmed`.
+    """
+    with confirmed_reads(conf.databases() if is_confirmed else []):
+        names = {
+            name
+            for model, column in _file_columns()
+            for alias in _databases_with(model)
+            for name in _read_column(alias, model, column)
+        }
+    try:
+        added = find_added()
+    except (MountError, OSError) as error:
+        raise CommandError(f"Cannot list the site's databases, whose rows may refer to any file: {error}") from error
+    for path in added:
+        with temporary_alias(path) as alias, confirmed_reads([alias] if is_confirmed else []):
+            names |= _names_in_added(alias)
+    return names
+
+
+def _names_in_added(alias: str) -> set[str]:
+    """Return the names in a database that the site has added. The routers cannot help: its real alias is unknown."""
+    try:
+        tables = connections[alias].introspection.table_names()
+        columns = [(model, column) for model, column in _file_columns() if model._meta.db_table in tables]
+        return {name for model, column in columns for name in _read_column(alias, model, column)}
+    except DatabaseError as error:
+        raise CommandError(
+            f"Cannot read the database {alias}, whose rows may refer to any file: {error}. Migrate it, or remove it if "
+            "the site does not use it."
+        ) from error
+
+
+def _read_column(alias: str, model: type[Model], column: str) -> Iterator[str]:
+    return filter(None, model._base_manager.using(alias).values_list(column, flat=True).iterator())
+
+
+def _file_columns() -> list[tuple[type[Model], str]]:
     columns = [
         (model, field.name)
         for model in apps.get_models(include_auto_created=True)
@@ -161,18 +200,13 @@ def _used_names() -> set[str]:
     ]
     # easy-thumbnails lists its files in an ordinary column.
     columns += [(model, "name") for model in apps.get_models() if model._meta.label == "easy_thumbnails.Thumbnail"]
-    return {
-        name
-        for model, column in columns
-        for alias in _databases_with(model)
-        for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
-    }
+    return columns
 
 
-def _used_in_database() -> set[str]:
-    """Return each stored name that DeployedStorage may open for the name in a row."""
+def _as_stored(names: set[str]) -> set[str]:
+    """Return each stored name that DeployedStorage may open for these names in rows."""
     used = set()
-    for name in filter(None, _used_names()):
+    for name in names:
         used |= {name, _normalized(name)}  # format 5 and older store a name like "a//b" as it is
         if os.path.isabs(name) and read_only_copies.is_copy(name):
             with suppress(SuspiciousFileOperation):  # such a path opens no upload
@@ -206,7 +240,12 @@ def _digest(storage: Storage, name: str) -> bytes:
 
 def _databases_with(model: type[Model]) -> set[str]:
     """Return the aliases of the databases that may have rows of this model: `using()` can save them in any."""
-    allowed = (alias for alias in connections if router.allow_migrate_model(alias, model))
+    # A router may exclude a database that has the table all the same. Only a server is spared, since it may be down.
+    allowed = (
+        alias
+        for alias in connections
+        if connections[alias].vendor == "sqlite" or router.allow_migrate_model(alias, model)
+    )
     others = {alias for alias in allowed if model._meta.db_table in connections[alias].introspection.table_names()}
     return {router.db_for_read(model), *others}
 

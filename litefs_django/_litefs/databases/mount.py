@@ -87,6 +87,23 @@ class LiteFSMount:
             os.close(directory)
         return True
 
+    def database_names(self) -> set[str]:
+        """Return the file name of each database. Raise MountError if LiteFS is not mounted, or has crashed."""
+        try:
+            # The directory below the mount is empty, so the list must come from the descriptor that was checked.
+            directory = os.open(self.mount_path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                if os.fstat(directory).st_dev not in litefs_devices():
+                    raise self._not_mounted()
+                files = set(os.listdir(directory))
+            finally:
+                os.close(directory)
+        except FileNotFoundError:
+            raise self._not_mounted() from None
+        except OSError as error:
+            raise self._unreadable(error) from error
+        return {name for name in files if f"{name}-pos" in files and self.has_file(name)}
+
     def is_primary(self, database: str) -> bool:
         """Return True if this node may write to the database now. Raise MountError if LiteFS does not respond.
 

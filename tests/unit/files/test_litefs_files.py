@@ -117,7 +117,7 @@ THREE_DATABASES = """
 import django
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connections, models
+from django.db import connections, models, router
 
 aliases = "default", "archive", "empty"
 databases = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in aliases}
@@ -138,6 +138,12 @@ for alias in aliases[:2]:
     with connections[alias].schema_editor() as editor:
         editor.create_model(Invoice)
     Invoice.objects.using(alias).create(pdf=f"{alias}.pdf")
+
+class Router:
+    def allow_migrate(self, alias, app_label, **hints):
+        return alias == "default"
+
+router.routers = [Router()]
 call_command("litefs_files", "unused")
 """
 
