@@ -12,13 +12,14 @@ from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.files.base import File
-from django.core.files.storage import Storage
+from django.core.files.storage import Storage, default_storage
 from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.urls import NoReverseMatch, reverse
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import force_bytes
 
+from litefs_django.checks.setups import uploads_directory
 from litefs_django.db import direct_read
 from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files.chunk_reader import BLOCK_SIZE, NOT_ON_DISK, ChunkReader, Chunks, megabytes_per_query
@@ -63,6 +64,12 @@ class DatabaseStorage(Storage):
         return StoredFile(self._find(name), mode)
 
     def _save(self, name: str, content: File[Any]) -> str:
+        if uploads_directory() is not None and not isinstance(default_storage, DatabaseStorage):
+            # The check E127 finds only fields and STORAGES, and not a storage that other code creates.
+            raise ImproperlyConfigured(
+                f"DatabaseStorage cannot save {name!r}: the next deploy would move it into the shared MEDIA_ROOT. Use "
+                'the default storage, or write uploads="database" in litefs_settings.py.'
+            )
         database = router.db_for_write(MediaFile)
         # Other writers wait during a transaction, so each chunk of a large file has its own. A stream has no size.
         size = getattr(content, "size", None)

@@ -90,18 +90,14 @@ def _check_ipv6(deployment: Deployment, clearance: Clearance) -> None:
 
 
 def _check_port_80(deployment: Deployment, clearance: Clearance, dropping: list[Machine]) -> None:
-    """Refuse machines whose firewall drops port 80.
-
-    A deployed site may have its certificates, and must be able to ship a fix. So it only gets a warning.
-    """
+    """Refuse machines whose firewall drops port 80. They could neither get nor renew a certificate."""
     if clearance.checked is None:
         return
-    report = clearance.lasting.append if deployment.cluster.newest else clearance.refusals.add
     for machine in dropping:
         values = {"site": clearance.checked.builder.site, "deploy": deployment.cluster.deploy, "node": machine.name}
         caddyfile = render(deployment.project, "public.Caddyfile", values)
         if problem := firewalls.describe_drop(machine, caddyfile):
-            report(problem)
+            clearance.refusals.add(problem)
 
 
 def _check_times(cluster: Cluster, clearance: Clearance) -> None:
@@ -152,7 +148,7 @@ def _check_site(
         clearance.refusals.add(f"SECRET_KEY is empty. In {env_file}, give it a value or remove its line.")
     clearance.warnings += review.warnings
     findings = [*review.findings, *_check_key(project, review, environment, deployment.console)]
-    _sort_findings(deployment, clearance, findings, is_first_deploy=is_first)
+    _sort_findings(deployment, clearance, findings)
     if review.site is None or review.description is None or requirements is None:
         return None
     return CheckedRelease(
@@ -205,13 +201,11 @@ def _check_key(
         )
 
 
-def _sort_findings(
-    deployment: Deployment, clearance: Clearance, findings: Sequence[Finding], *, is_first_deploy: bool
-) -> None:
+def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Sequence[Finding]) -> None:
     """Add each finding to the refusals or to the warnings."""
     refusals = clearance.refusals
-    findings = causes_first(findings, is_first_deploy=is_first_deploy)
-    stopping = [finding for finding in findings if finding.stops(is_first_deploy=is_first_deploy)]
+    findings = causes_first(findings)
+    stopping = [finding for finding in findings if finding.is_error]
     warnings = [finding for finding in findings if finding not in stopping]
     clearance.warnings.extend(map(str, warnings))
     clearance.needs_env_file = any(finding.needs_env_file for finding in warnings)
@@ -219,12 +213,14 @@ def _sort_findings(
     if any(node.facts.generation and not node.facts.keeps_files for node in deployment.cluster.machines):
         clearance.lasting += [f"{found}\n\tLater deploys stop until you fix or silence this." for found in stopping]
     elif stopping:
-        silenced = [*deployment.loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]
         refusals.add(*map(str, stopping), needs_settings_file=True)
-        refusals.preface = (
-            f"The checks have found problems. If one does not apply to your site, silence its id in "
-            f"{deployment.file.path.name}, like this: SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}"
-        )
+        refusals.preface = "The checks have found problems."
+        if example := next((finding for finding in stopping if finding.can_be_silenced), None):
+            silenced = [*deployment.loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), example.id]
+            refusals.preface += (
+                f" If one does not apply to your site, silence its id in {deployment.file.path.name}, like this: "
+                f"SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}"
+            )
         if not exists(deployment.environment_path):
             refusals.preface += f"\nIf you create {deployment.cluster.deploy.env_file}, add it to .gitignore."
 

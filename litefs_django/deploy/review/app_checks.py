@@ -67,6 +67,7 @@ def _fixed_directory(field: FileField) -> str:
 
 def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     """Check who can read the uploads. The hints name `file`, the deployment's settings file."""
+    yield from _check_mixed_storages(file)
     if not hasattr(settings, "SITE_URLCONF"):  # the site does not use our views for uploads
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
@@ -76,7 +77,6 @@ def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     yield from _check_access(deploy, file)
     if uploads_directory() is not None:
         yield from _check_unsigned_storages(deploy, file)
-        yield from _check_mixed_storages(file)
     if deploy.public_uploads and apps.is_installed("litefs_django.files"):
         yield from _check_login()
 
@@ -147,7 +147,7 @@ def _unsigned_prefixes() -> Iterator[str]:
 
 def _check_mixed_storages(file: str) -> Iterator[Finding]:
     """Find storages that use the database, whose files a deploy would move into the shared MEDIA_ROOT."""
-    if not _backend_extends("default", node_settings.SHARED_STORAGE):
+    if uploads_directory() is None or stores_uploads():  # as in Release.shares_uploads
         return
     places = [str(field) for field in file_fields() if _extends(field.storage.__class__, _DATABASE_STORAGE)]
     for alias in settings.STORAGES:
@@ -155,7 +155,7 @@ def _check_mixed_storages(file: str) -> Iterator[Finding]:
             if _backend_extends(alias, _DATABASE_STORAGE):
                 places.append(f'STORAGES["{alias}"]')
     if places:
-        message = f"{listing(places)}: the files are in the database, but the default storage is a shared directory."
+        message = f"{listing(places)}: a deploy would move these files from the database into the shared MEDIA_ROOT."
         yield Finding("E127", message, f'Use the default storage there, or write uploads="database" in {file}.')
 
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from litefs_django.deploy.common.site import SiteSettings
 
 _LISTED = 8
-_STOP_EACH_DEPLOY = ("E101", "E102", "E103")
 # With these, the release lacks files or has other settings, so its pages may fail.
 _CAUSES = ("E102", "E111", "E114", "E115")
 _EFFECT = "E126"
@@ -31,10 +30,15 @@ class Finding:
     def id(self) -> str:
         return f"litefs_django.{self.code}"
 
-    def stops(self, *, is_first_deploy: bool) -> bool:
-        """Return True if this finding stops the deploy."""
-        # An error that loses no data must not keep the owner of a running site from deploying an urgent fix.
-        return self.code in _STOP_EACH_DEPLOY or (is_first_deploy and self.code.startswith("E"))
+    @property
+    def is_error(self) -> bool:
+        """True if this finding stops the deploy."""
+        return self.code.startswith("E")
+
+    @property
+    def can_be_silenced(self) -> bool:
+        """False if the deploy itself would take files away from the site."""
+        return self.code != "E127"
 
     def __str__(self) -> str:
         return "\n\t    ".join([f"({self.id}) {self.message}\n\tHINT: {self.hint}", *self.lines])
@@ -56,10 +60,10 @@ class Description:
     modules: Sequence[str]  # the top-level packages of the apps and the middleware
 
 
-def causes_first(findings: Iterable[Finding], *, is_first_deploy: bool) -> list[Finding]:
-    """Sort causes first. Omit E126 only if a cause stops the deploy, because a page can fail for other reasons."""
+def causes_first(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort causes first. Omit E126 only beside one of its causes, because a page can fail for other reasons."""
     ordered = sorted(findings, key=lambda finding: (finding.code not in _CAUSES, finding.code == _EFFECT))
-    if any(finding.code in _CAUSES and finding.stops(is_first_deploy=is_first_deploy) for finding in ordered):
+    if any(finding.code in _CAUSES for finding in ordered):
         return [finding for finding in ordered if finding.code != _EFFECT]
     return ordered
 

@@ -62,7 +62,7 @@ class ReleaseReview:
         if requirements is not None:
             self._check_requirements(requirements, refusals)
         silenced = self._project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
-        self.findings = [finding for finding in self.findings if finding.id not in silenced]
+        self.findings = [found for found in self.findings if found.id not in silenced or not found.can_be_silenced]
 
     def _check_settings(self, refusals: Refusals) -> LoadedSettings:
         """Load, check and return the settings of the release. Give `loader` the variables that they have needed."""

@@ -69,10 +69,13 @@ def test_a_url_opens_one_file(site: Node) -> None:
 def test_the_move_can_be_repeated_and_keeps_each_url(site: Node) -> None:
     code = """
         from unittest import TestCase
+        from unittest.mock import patch
         from litefs_django.deploy.errors import DeployError
         from litefs_django.deploy.on_machine import moved_uploads
         from litefs_django.files.deployed_storage import DeployedStorage
 
+        # The old release does not share MEDIA_ROOT.
+        patch("litefs_django.files.storage.uploads_directory", return_value=None).start()
         old = DeployedStorage()
         names = ("a/kept", "a/replaced", "a/deleted early", "a/deleted late")
         urls = [old.url(old.save(name, ContentFile(name.encode()))) for name in names]

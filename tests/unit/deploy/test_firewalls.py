@@ -22,7 +22,7 @@ from tests.unit.deploy.disk import write
     [
         ({}, "refusal"),
         ({"silent": [80, 22], "listeners": [Listener(2222, "sshd")]}, "refusal"),
-        ({"generation": 1}, "warning"),
+        ({"generation": 1}, "refusal"),
         ({"silent": []}, ""),
         ({"silent": [80, 22]}, ""),  # behind a jump host
         ({"balancer": True}, ""),
@@ -48,6 +48,4 @@ def test_port_80(case: dict[str, Any], result: str, tmp_path: Path, monkeypatch:
     clearance = Clearance(deployment)
     clearance.checked = Mock(builder=Mock(site={}))
     prechecks._check_port_80(deployment, clearance, firewalls.find_dropping(cluster))
-    clearance.report(shows_all=False)
     assert ("port 80 of web1" in str(clearance.refusals)) == (result == "refusal")
-    assert ("port 80 of web1" in str(console.note.call_args)) == (result == "warning")

@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.files.base import ContentFile
 from django.db.models import FileField
 from django.test import override_settings
 from pytest_django import Settings
@@ -185,14 +187,17 @@ class OwnStorage(DatabaseStorage):
     pass
 
 
+@pytest.mark.django_db
+@pytest.mark.parametrize("default", [SHARED_STORAGE, "django.core.files.storage.InMemoryStorage"])
 @pytest.mark.parametrize("kind", [DatabaseStorage, DeployedStorage, OwnStorage])
 def test_a_storage_in_the_database_beside_a_shared_directory(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch, kind: type[DatabaseStorage]
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, kind: type[DatabaseStorage], default: str
 ) -> None:
     field = FileField(name="scan", storage=kind())
     monkeypatch.setattr(app_checks, "file_fields", lambda: [field])
+    settings.LITEFS_SHARES_MEDIA_ROOT = True
     settings.STORAGES = {
-        "default": {"BACKEND": SHARED_STORAGE},
+        "default": {"BACKEND": default},
         "disk": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
         "missing": {"BACKEND": "not_installed.Storage"},
         "own": {"BACKEND": f"{kind.__module__}.{kind.__name__}"},
@@ -200,6 +205,8 @@ def test_a_storage_in_the_database_beside_a_shared_directory(
     (finding,) = app_checks._check_mixed_storages("litefs_settings.py")
     assert finding.code == "E127"
     assert finding.message.startswith(f'{field}, STORAGES["own"]: ')
+    with pytest.raises(ImproperlyConfigured, match="the next deploy would move it"):
+        kind()._save("scan.pdf", ContentFile(b"signed"))
 
 
 def test_a_local_node_removes_only_its_own_uploads(tmp_path: Path) -> None:

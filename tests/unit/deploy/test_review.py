@@ -169,7 +169,7 @@ def test_a_package_that_only_production_has(checkout: Checkout) -> None:
 
 
 @pytest.mark.exhaustive
-def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> None:
+def test_development_settings_stop_each_deploy(checkout: Checkout) -> None:
     checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    STATIC_URL = "/media/"', "shop/models.py": MODELS})
     checkout.add({"shop/prod.py": "from .settings import *", "../machine/facts": "listeners=80:nginx"})
     checkout.add({SETTINGS: 'MEDIA_URL = "/media/uploads/"', ".env.production": "A=1 # one"})
@@ -183,8 +183,30 @@ def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> 
     )
     checkout.pretend_deployed("export A='1 # one'")
     result = checkout.deploy()
-    assert result.has_begun, result.refusal
-    assert result.warnings & found == found - {"E116"}
+    assert not result.has_begun
+    assert result.errors == found - {"E116"}
+
+
+@pytest.mark.slow
+def test_errors_stop_a_later_deploy(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["litefs_django.files"]'})
+    assert checkout.deploy(*FIRST).has_begun
+    checkout.pretend_deployed()
+    models = """
+        from django.db import models
+        from litefs_django.files.storage import DatabaseStorage
+        class Contract(models.Model):
+            scan = models.FileField(storage=DatabaseStorage())
+    """
+    settings = """
+        DEBUG = True
+        SILENCED_SYSTEM_CHECKS += ["litefs_django.E126", "litefs_django.E127"]
+    """
+    checkout.add({"shop/models.py": models, "litefs_settings.py": settings})
+    result = checkout.deploy()
+    assert not result.has_begun
+    assert result.errors == {"E116", "E127"}
+    assert "shop.Contract.scan" in result.refusal
 
 
 @pytest.mark.exhaustive

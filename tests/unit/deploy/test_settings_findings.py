@@ -209,7 +209,6 @@ def test_a_part_of_a_word_hides_no_written_directory(tmp_path: Path, name: str) 
     site = Site(tmp_path, **{name: str(tmp_path / "files")})
     (finding,) = file_checks.check_written(site.project, {})
     assert finding.code == "E112"
-    assert not finding.stops(is_first_deploy=False)
 
 
 def test_the_directories_of_tools_are_not_written(tmp_path: Path) -> None:
@@ -232,7 +231,7 @@ def test_logs_outside_of_the_project(tmp_path: Path) -> None:
     assert site.values["LOGGING"]["handlers"]["a"] == {"class": "logging.StreamHandler", "level": 9}
 
 
-@pytest.mark.parametrize(("is_first", "codes"), [(True, ["E111", "E112"]), (False, ["E111", "E112", "E126"])])
-def test_only_a_cause_that_stops_hides_its_effects(is_first: bool, codes: list[str]) -> None:
-    findings = [Finding(code, "", "") for code in ("E126", "E112", "E111")]
-    assert [each.code for each in causes_first(findings, is_first_deploy=is_first)] == codes
+@pytest.mark.parametrize(("other", "codes"), [("E111", ["E111", "E112"]), ("E120", ["E112", "E120", "E126"])])
+def test_only_a_cause_hides_its_effects(other: str, codes: list[str]) -> None:
+    findings = [Finding(code, "", "") for code in ("E126", "E112", other)]
+    assert [each.code for each in causes_first(findings)] == codes
