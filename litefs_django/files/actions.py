@@ -69,7 +69,7 @@ class Actions:
             with confirmed_reads([router.db_for_write(MediaFile)] if delete else []):
                 self._list(_unused_in_database(_as_stored(names), keep), delete=delete)
         else:
-            used = {_normalized(name) for name in names}
+            used = {_normalized(name) for name in names if name}
             self._list(_unused_on_disk(self._shared, used, keep), delete=delete)
 
     def _list(self, files: UnusedFiles, *, delete: bool) -> None:
@@ -188,7 +188,7 @@ def _names_in_added(alias: str) -> set[str]:
 
 
 def _read_column(alias: str, model: type[Model], column: str) -> Iterator[str]:
-    return filter(None, model._base_manager.using(alias).values_list(column, flat=True).iterator())
+    return model._base_manager.using(alias).values_list(column, flat=True).iterator()
 
 
 def _file_columns() -> list[tuple[type[Model], str]]:
@@ -206,7 +206,7 @@ def _file_columns() -> list[tuple[type[Model], str]]:
 def _as_stored(names: set[str]) -> set[str]:
     """Return each stored name that DeployedStorage may open for these names in rows."""
     used = set()
-    for name in names:
+    for name in filter(None, names):
         used |= {name, _normalized(name)}  # format 5 and older store a name like "a//b" as it is
         if os.path.isabs(name) and read_only_copies.is_copy(name):
             with suppress(SuspiciousFileOperation):  # such a path opens no upload

@@ -81,7 +81,9 @@ def test_each_spelling_in_a_row_keeps_its_file(spelling: str, tmp_path: Path, mo
     MediaFile.objects.update(created="2020-01-01T00:00Z")
     copy = storage.path("a/b.png")
     name = spelling.format(root=tmp_path / "media", copy=copy)
-    monkeypatch.setattr(actions, "_used_names", lambda: {name, "format//5.png", f"{copy}.thumbnail", "", None})
+    monkeypatch.setattr(
+        actions, "_used_names", lambda is_confirmed: {name, "format//5.png", f"{copy}.thumbnail", "", None}
+    )
     with override_settings(MEDIA_ROOT=tmp_path / "media"):
         assert storage.exists(name)
         call_command("litefs_files", "unused", "--delete", stdout=StringIO())
@@ -96,7 +98,7 @@ def test_each_spelling_keeps_a_shared_file(spelling: str, tmp_path: Path, monkey
     (root / "a/unused.png").touch()
     monkeypatch.setattr(actions, "is_shared", lambda path: True)
     monkeypatch.setattr(actions, "_MIN_AGE", timedelta(minutes=-1))
-    monkeypatch.setattr(actions, "_used_names", lambda: {spelling.format(root=root)})
+    monkeypatch.setattr(actions, "_used_names", lambda is_confirmed: {spelling.format(root=root)})
     storages = {"default": {"BACKEND": "django.core.files.storage.FileSystemStorage"}}
     with override_settings(MEDIA_ROOT=root, STORAGES=storages):
         call_command("litefs_files", "unused", "--delete", stdout=StringIO())
