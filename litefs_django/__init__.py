@@ -18,7 +18,6 @@ __all__ = [
     "Position",
     "Problem",
     "ReadCanceled",
-    "ResultLost",
     "cluster_status",
     "is_primary",
     "position",
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
     from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
     from litefs_django._litefs.health.rules import Problem
-    from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError, ReadCanceled, ResultLost
+    from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError, ReadCanceled
     from litefs_django.node import cluster_status, is_primary, position, primary, status, wait_for
 else:
     _CLASS_MODULES = {
@@ -47,7 +46,6 @@ else:
         "Position": "_litefs.databases.positions",
         "Problem": "_litefs.health.rules",
         "ReadCanceled": "exceptions",
-        "ResultLost": "exceptions",
     }
 
     def __getattr__(name: str) -> object:

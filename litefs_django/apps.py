@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.apps import AppConfig, apps
 from django.db import connections
 from django.db.models.signals import post_migrate
@@ -11,6 +13,14 @@ class LiteFSConfig(AppConfig):
     name = "litefs_django"
     label = "litefs_django"
     verbose_name = "LiteFS"
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        from litefs_django import conf, jobs
+
+        # Now, because the ready() of an earlier app can start a thread.
+        if conf.is_enabled_in_settings():
+            jobs.watch_loading()
 
     def ready(self) -> None:
         # These imports read the settings.
@@ -38,3 +48,11 @@ def _finish_migrating(using: str, **kwargs: object) -> None:
         # litefs_migrate may have begun a migration that `migrate --fake` has recorded.
         progress.delete_ended(connections[using])
         finish_migrating(connections[using])
+        _drop_request_ids(connections[using])
+
+
+def _drop_request_ids(connection: Any) -> None:
+    """Drop the table in which format 8 has stored the ids of forwarded requests."""
+    if connection.is_on_litefs and "litefs_requests" in connection.introspection.table_names():
+        with connection.cursor() as cursor:
+            cursor.execute("DROP TABLE main.litefs_requests")

@@ -40,16 +40,12 @@ class CommitOutcomeUnknown(_ErrorWithAlias):
     """The backend could not confirm a commit, which may or may not have succeeded. Check before you retry."""
 
 
-class ResultLost(CommitOutcomeUnknown):
-    """A function with @runs_on_primary has saved its first commit, but the primary failed before it sent the result."""
-
-
 class ReadCanceled(_ErrorWithAlias):
     """The read blocked replication for too long, or a new primary. Use shorter transactions, or read on the primary."""
 
 
 class ForwardRequest(BaseException):
-    """Stops a view on this node, so that the middleware can forward the request to the primary.
+    """Stops a view on this node, so that the middleware can start the request again on the primary.
 
     It derives from BaseException so that `except Exception` in the project or in Django does not catch it. `error` is
     the NotPrimaryError, or the OperationalError raised because LiteFS is not running.

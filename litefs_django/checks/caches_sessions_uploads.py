@@ -21,7 +21,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.utils.module_loading import import_string
 
 from litefs_django.checks.base import also_check, check, cluster_settings
-from litefs_django.checks.setups import Setup, current_setup, is_shared, nodes_litefs
+from litefs_django.checks.setups import Setup, current_setup, has_reads, is_shared, nodes_litefs
 from litefs_django.checks.storages import local_storages
 from litefs_django.checks.uses import cache_user
 
@@ -46,7 +46,8 @@ def check_files_app(aliases: list[str]) -> Iterator[CheckMessage]:
 
 @also_check("project", cluster_settings, deploy=True)
 def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
-    """Warn about local caches that the site uses (W004). With `has_one_node`, only about those of one process."""
+    """Warn about local caches that the site uses (W004). If one node runs all views, only about those of a process."""
+    has_one_node = has_one_node or not has_reads()
     for alias, backend in _local_caches(has_one_node).items():
         user = cache_user(alias)
         if not user:
@@ -153,11 +154,12 @@ def _session_problem(has_one_node: bool) -> str:
     except (ImportError, AttributeError):
         return ""
     if issubclass(store, file.SessionStore) and not has_one_node:
-        return "stores sessions in local files, so users are logged in on one node only."
+        return "stores sessions in local files, so a change of the primary logs all users out."
     alias = settings.SESSION_CACHE_ALIAS
     owner = _owner(has_one_node)
     is_local = alias in _local_caches(has_one_node)
-    if issubclass(store, cached_db.SessionStore) and (is_local or not has_one_node):
+    is_in_process = alias in _local_caches(has_one_node=True)
+    if issubclass(store, cached_db.SessionStore) and (is_in_process or (has_reads() and not has_one_node)):
         # A replica that has not received the logout yet reads the session, and stores it in the cache again.
         return "caches sessions: users who log out can stay logged in."
     if issubclass(store, cache.SessionStore) and is_local:

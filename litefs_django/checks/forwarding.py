@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from importlib.util import find_spec
 from urllib.parse import urlsplit
 
-from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
@@ -40,7 +38,7 @@ def check_middleware_order(configured: LiteFSSettings) -> Iterator[CheckMessage]
     packages = {name: name.partition(".")[0] for name in earlier}
     if djangos := [name for name, package in packages.items() if package == "django"]:
         yield Error(
-            f"MIDDLEWARE: {djangos[0]!r} comes before {MIDDLEWARE!r}, so its writes are not forwarded.",
+            f"MIDDLEWARE: {djangos[0]!r} comes before {MIDDLEWARE!r}, so it also runs on replicas, which cannot write.",
             hint="Put LiteFSMiddleware first. Only monitoring tools may precede it.",
             id="litefs_django.E032",
         )
@@ -58,7 +56,7 @@ def check_route(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn if the replicas of a site's own LiteFS cannot reach the primary (W024)."""
     if configured.forwarding != "replay" and configured.cluster.primary_url is None:
         yield Warning(
-            'LITEFS["PRIMARY_URL"] is missing, so requests that write fail on replicas.',
+            'LITEFS["PRIMARY_URL"] is missing, so replicas cannot forward requests.',
             hint='Set it, or on Fly.io set LITEFS["FORWARDING"] to "replay". With one machine, silence '
             '"litefs_django.W024".',
             id="litefs_django.W024",
@@ -101,30 +99,9 @@ def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 
 
 @also_check("project", cluster_settings, deploy=True)
-def channels_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
-    """Warn about Channels, whose consumers no middleware can forward (W014)."""
+def channels_warnings() -> Iterator[CheckMessage]:
+    """Warn about a channel layer of one process (W014)."""
     layers = getattr(settings, "CHANNEL_LAYERS", {})
-    is_local = any("InMemoryChannelLayer" in str(layer.get("BACKEND")) for layer in layers.values())
-    if has_one_node:
-        if is_local:
-            message = "Channels: InMemoryChannelLayer does not reach the consumers of other processes."
-            yield Warning(message, hint="Use a channel layer that all processes share.", id="litefs_django.W014")
-    elif layers or apps.is_installed("channels") or (apps.is_installed("daphne") and find_spec("channels")):
-        yield Warning(
-            "Channels: a consumer that writes to the database fails on replicas with NotPrimaryError."
-            + (" The InMemoryChannelLayer in CHANNEL_LAYERS does not reach other nodes." if is_local else ""),
-            hint="Write in functions with @runs_on_primary, and use a channel layer that all nodes share. Then silence "
-            '"litefs_django.W014".',
-            id="litefs_django.W014",
-        )
-
-
-@check("project", _middleware_settings)
-def check_saved_sessions(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Warn about sessions that make every request a write (W030)."""
-    if conf.writes_session_in_each_request():
-        yield Warning(
-            "SESSION_SAVE_EVERY_REQUEST: True forwards every request with a session to the primary.",
-            hint="Set it to False.",
-            id="litefs_django.W030",
-        )
+    if any("InMemoryChannelLayer" in str(layer.get("BACKEND")) for layer in layers.values()):
+        message = "Channels: InMemoryChannelLayer does not reach the consumers of other processes."
+        yield Warning(message, hint="Use a channel layer that all processes share.", id="litefs_django.W014")

@@ -76,8 +76,8 @@ def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list
     if not has_one_node:
         warnings += [*engine_warnings(), *package_warnings()]
     if has_several_processes:
-        for check in (session_warnings, cache_warnings, channels_warnings):
-            warnings += check(has_one_node=has_one_node)
+        warnings += [*session_warnings(has_one_node=has_one_node), *cache_warnings(has_one_node=has_one_node)]
+        warnings += channels_warnings()
     return warnings
 
 

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
 from litefs_django.checks.base import also_check, cluster_settings, valid_settings
-from litefs_django.checks.setups import is_shared, nodes_litefs
+from litefs_django.checks.setups import has_reads, is_shared, nodes_litefs
 from litefs_django.checks.uses import data_directories, read_source
 
 # These patterns search source code. "^[^#\n]*" skips comments.
@@ -36,6 +36,8 @@ def package_warnings() -> Iterator[CheckMessage]:
             "nodes share.",
             id="litefs_django.W017",
         )
+    if not has_reads():
+        return
     if getattr(settings, "DRF_API_LOGGER_DATABASE", False) and not nodes_litefs().get("WRITES"):
         yield Warning(
             "drf-api-logger: it saves records in a thread, which cannot write on a replica, so they are lost.",

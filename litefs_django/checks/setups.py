@@ -62,3 +62,8 @@ def is_shared(path: str | Path) -> bool:
 def uploads_directory() -> Path | None:
     """Return MEDIA_ROOT if these settings are those of a deployed site or a local node that shares it."""
     return Path(os.path.abspath(settings.MEDIA_ROOT)) if getattr(settings, SHARES_MEDIA_ROOT, False) else None
+
+
+def has_reads() -> bool:
+    """Return True if LITEFS["READS"] lets replicas run views. Otherwise, all views share one machine."""
+    return bool(nodes_litefs().get("READS"))

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
@@ -14,11 +13,11 @@ from django.utils.module_loading import import_string
 
 from litefs_django.checks.base import also_check, valid_settings
 from litefs_django.checks.other_packages import scheduler_warnings
+from litefs_django.jobs import job_of
 
 _ID = "litefs_django.W016"
 _LOAD_TIMEOUT = 30.0  # seconds
 _START_TIME = 1.0  # seconds; a thread that ends sooner belongs to the start
-_WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "logging.")  # these only work for others
 
 
 def load_applications() -> None:
@@ -39,30 +38,18 @@ def load_applications() -> None:
 @also_check("project", valid_settings, deploy=True)
 def thread_warnings() -> Iterator[CheckMessage]:
     """Warn about the site's threads that outlast its start (W016)."""
-    codes = {thread: code for thread in threading.enumerate() if (code := _code_of(thread))}
+    codes = {thread: code for thread in threading.enumerate() if (code := job_of(thread))}
+    codes.pop(threading.current_thread(), None)
     deadline = time.monotonic() + _START_TIME
     for thread in codes:
         thread.join(max(0.0, deadline - time.monotonic()))
     if names := sorted({code for thread, code in codes.items() if thread.is_alive()}):
         yield Warning(
-            f"The site starts threads that run in each process of each node: {', '.join(names)}. If they run "
-            "jobs, these run several times, and their writes fail on replicas.",
+            f"The site starts threads that run in each process of each node: {', '.join(names)}. Their "
+            "queries wait for the primary. But if they run jobs, each of its processes runs them.",
             hint='Start such a job in a management command that runs on the primary (LITEFS_DEPLOY["WORKERS"], or '
             'litefs_run --on-primary). If every process needs these threads, silence "litefs_django.W016".',
             id=_ID,
         )
     else:
         yield from scheduler_warnings()  # one may start only under a certain server, or run without a thread
-
-
-def _code_of(thread: threading.Thread) -> str:
-    """Return the dotted name of the site's function that the thread runs, or ""."""
-    function = thread.function if isinstance(thread, threading.Timer) else getattr(thread, "_target", None)
-    if function is None and type(thread).__module__ != "threading":
-        function = type(thread)
-    while isinstance(function, partial):
-        function = function.func
-    if function is None or thread is threading.current_thread():
-        return ""
-    name = f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', thread.name)}"
-    return "" if name.startswith(_WITHOUT_JOBS) else name

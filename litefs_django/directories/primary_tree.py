@@ -20,7 +20,7 @@ _calls = threading.BoundedSemaphore(4)
 
 
 class NoAnswer(Exception):
-    """There is no primary, its server does not respond, or it has format 7, which lacks `read_rows`."""
+    """There is no primary, or its server does not respond."""
 
 
 class PrimaryTree(Tree):

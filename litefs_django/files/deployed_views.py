@@ -19,6 +19,7 @@ from litefs_django.checks.storages import media_prefixes
 from litefs_django.files.names import looks_like_page
 from litefs_django.files.signed_storage import SignedStorage, is_listed, is_signed, public_uploads, requires_login
 from litefs_django.files.views import serve, serve_from_disk
+from litefs_django.forwarding.routing import serves_uploads
 
 
 def has_signatures() -> bool:
@@ -30,6 +31,7 @@ def _signed_storage() -> SignedStorage:
     return cast(SignedStorage, default_storage)
 
 
+@serves_uploads
 def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """Serve a public file, or any file to a superuser.
 
@@ -51,6 +53,7 @@ def _is_opened_by_superuser(request: HttpRequest) -> bool:
     return not is_embedded and getattr(getattr(request, "user", None), "is_superuser", False)
 
 
+@serves_uploads
 @login_not_required
 def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """Serve a file to anyone with its signature, which also replaces the login of LoginRequiredMiddleware."""

@@ -14,8 +14,10 @@ from django.utils._os import safe_join
 from django.views import static
 
 from litefs_django.checks.storages import local_storages
+from litefs_django.forwarding.routing import serves_uploads
 
 
+@serves_uploads
 def serve(
     request: HttpRequest, path: str, document_root: str | Path | None = None, show_indexes: bool = False
 ) -> HttpResponseBase:

@@ -31,6 +31,7 @@ from litefs_django.files.models import MediaFile
 from litefs_django.files.names import media_type
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.storage import open_file
+from litefs_django.forwarding.routing import serves_uploads
 
 _NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EILSEQ, errno.ELOOP)
 _POLICY = "default-src 'none'; sandbox"
@@ -39,6 +40,7 @@ _PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origi
 _SVG_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox"
 
 
+@serves_uploads
 def serve(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file to everyone. For private files, call this from a view that checks the user's permission."""
     if isinstance(default_storage, SharedStorage):

@@ -18,7 +18,7 @@ import zlib
 from typing import Any
 
 from litefs_django.forwarding.headers import Headers
-from litefs_django.forwarding.signing import Delivery, DeliveryKind, SignedParts, Signer
+from litefs_django.forwarding.signing import SignedParts, Signer
 
 ENVELOPE = "Litefs-Django-Envelope"
 
@@ -26,9 +26,6 @@ ENVELOPE = "Litefs-Django-Envelope"
 _MAX_LENGTH = 8000
 # Characters. A longer value is replaced by its length and digest, which are shorter.
 _LONG = 64
-# The id is listed among the headers like a long value, with "ID KIND" as its digest. Formats 6 and 7 take it for one
-# that has changed on the way, and refuse the request. So no node runs a request without storing its id.
-_DELIVERY = "litefs-django-delivery"
 # zlib's `wbits` for a stream without header and checksum, and with small buffers, which are faster to create.
 _RAW = -10
 
@@ -47,8 +44,6 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
         return [len(value), _digest(value)]
 
     headers = [(name, shortened(value)) for name, value in parts.headers]
-    if parts.delivery is not None:
-        headers.append((_DELIVERY, [0, f"{parts.delivery.id} {parts.delivery.kind}"]))
     content = {
         "target": shortened(parts.target),
         "host": parts.host,
@@ -69,7 +64,6 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
     sealed = envelope.replace(",", "").replace(" ", "")
     compressed = signer.decrypt(sealed, hop)
     content = json.loads(zlib.decompress(compressed, _RAW))
-    delivery = _pop_delivery(content["headers"])
     headers = dict(received.headers)
     return SignedParts(
         method=received.method,
@@ -77,21 +71,7 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
         host=content["host"],
         headers=[(name, _original(value, headers.get(name, ""))) for name, value in content["headers"]],
         variables=content["variables"],
-        delivery=delivery,
     )
-
-
-def _pop_delivery(headers: list[Any]) -> Delivery | None:
-    """Remove _DELIVERY from the end of an envelope's headers, and return its delivery."""
-    if not headers:
-        return None
-    name, value = headers[-1]
-    if name != _DELIVERY:
-        return None
-    headers.pop()
-    _length, text = value
-    request_id, kind = text.split()
-    return Delivery(request_id, DeliveryKind(kind))
 
 
 def _original(sealed: Any, received: str) -> str:

@@ -17,8 +17,8 @@ from litefs_django import conf, node
 from litefs_django._litefs import overload
 from litefs_django._litefs.config.conflicts import forwarding_problems
 from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
-from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError, ResultLost
-from litefs_django.forwarding import error_pages, function_calls, other_databases, read_your_writes
+from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
+from litefs_django.forwarding import function_calls, other_databases, read_your_writes
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.flow_runner import run_steps
 from litefs_django.forwarding.transport import ConnectionLost, PrimaryResponse, close_resources
@@ -49,9 +49,6 @@ def call(
     if catches_up and not is_caller_reading():
         request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
         run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
-    if _is_saved_page(response):
-        message = f"{subject} has saved its changes, at least in part, but the primary did not send the result."
-        raise ResultLost(message, DEFAULT_DB_ALIAS)
     # If the function has run in this process, the response has its original exception.
     error = getattr(response, "error", None)
     if error is not None:
@@ -59,16 +56,8 @@ def call(
     return function_calls.result_of(body)
 
 
-def _is_saved_page(response: HttpResponseBase) -> bool:
-    """Return True for the page "Saved". A proxy's 502 has no outcome header."""
-    is_from_proxy = isinstance(response, PrimaryResponse) and response.outcome is None
-    return response.status_code == error_pages.SAVED.status and not is_from_proxy
-
-
 def _read(subject: str, response: HttpResponseBase) -> bytes:
     """Return the body of the function's response. Raise OperationalError for any other response."""
-    if _is_saved_page(response):
-        return b""
     status = response.status_code
     try:
         body = b"".join(response)

@@ -1,7 +1,7 @@
 """Calls of functions with @runs_on_primary, in the form of requests and responses. function_caller.py sends them.
 
-A call is a POST request, so it is forwarded, repeated and confirmed like any other. Its body has a signature of its
-own, because a node of format 2 or older forwards whatever a visitor sends to this path.
+A call is a POST request, so it is forwarded and confirmed like any other, and starts at most once. Its body has a
+signature of its own, so that no forwarded request of a visitor can pass for a call.
 """
 
 from __future__ import annotations

@@ -23,12 +23,15 @@ from litefs_django.forwarding.transport import ConnectionLost, OutgoingRequest
 T = TypeVar("T")
 
 # Seconds between two calls of OutgoingRequest.should_give_up and is_canceled.
-CHECK_INTERVAL = 0.25
+CHECK_INTERVAL = 0.1
+# Seconds without "100 Continue", after which a health check may take its place.
+_CONTINUE_TIME = 0.5
 # Limits for response headers. Servers set none for their applications.
 MAX_LINE_LENGTH = 1 << 16
 MAX_HEADERS = 2000
 
 _VERSIONS = {"HTTP/1.0": 10, "HTTP/1.1": 11}
+_CONTINUE = 100
 _SWITCHING_PROTOCOLS = 101  # the only status below 200 that no other response follows
 _WITHOUT_BODY = (_SWITCHING_PROTOCOLS, 204, 304)
 _MIN_TIMEOUT = 0.001  # seconds; 0 would make the socket non-blocking
@@ -65,27 +68,58 @@ class Response(HTTPResponse):
     """An HTTPResponse that accepts more than 100 headers, and skips all informational responses (1xx), not just 100.
 
     `received` has the headers in their order, and `by_name` by their names in lower case. `has_arrived` is
-    True if the whole body came with the head.
+    True if the whole body came with the head, and `is_early` if the head came in place of "100 Continue".
     """
 
     def __init__(self, sock: socket.socket, *args: Any, outgoing: OutgoingRequest, **options: Any) -> None:
         super().__init__(sock, *args, **options)
         self._sock = sock
         self._outgoing = outgoing
+        self.is_early = False
+
+    def wait_for_continue(self) -> None:
+        """Return once the request's body can be sent, or `is_early` is set. Raise OSError or HTTPException."""
+        began = time.monotonic()
+
+        def has_data() -> bool:
+            try:
+                self._peek()
+            except TimeoutError:
+                if self._outgoing.is_gone():
+                    raise ConnectionAbortedError("it is no longer the primary") from None
+                # Some servers and proxies ignore "Expect".
+                if time.monotonic() < began + _CONTINUE_TIME or not self._outgoing.has_answered(began):
+                    raise
+                return False
+            return True
+
+        if wait_for_primary(self._sock, self._outgoing, has_data):
+            self._sock.settimeout(self._outgoing.timeout)
+            self._read_head(until_continue=True)
+            self.is_early = self._status_line[1] != _CONTINUE
+
+    def _read_head(self, *, until_continue: bool = False) -> None:
+        """Read up to the end of the final response's head, or of "100 Continue"."""
+        while True:
+            self._status_line: tuple[str, int, str] = self._read_status()  # type: ignore[attr-defined]
+            self.received = _read_headers(self.fp)
+            _, status, _ = self._status_line
+            if status == _SWITCHING_PROTOCOLS or status >= 200 or (until_continue and status == _CONTINUE):
+                return
 
     def begin(self) -> None:
         """Read the head. http.client would use the email parser, which is slow."""
-        first_bytes = wait_for_primary(self._sock, self._outgoing, self._peek)
-        head, separator, rest = first_bytes.partition(b"\r\n\r\n")
-        is_informational = head.startswith(b"HTTP/1.1 1")
-        has_head = bool(separator) and not is_informational
-        if not has_head:
-            self._sock.settimeout(self._outgoing.timeout)
-        while True:
-            version, status, reason = self._read_status()  # type: ignore[attr-defined]
-            self.received = _read_headers(self.fp)
-            if status == _SWITCHING_PROTOCOLS or status >= 200:
-                break
+        has_head = False
+        rest = b""
+        if not self.is_early:
+            first_bytes = wait_for_primary(self._sock, self._outgoing, self._peek)
+            head, separator, rest = first_bytes.partition(b"\r\n\r\n")
+            is_informational = head.startswith(b"HTTP/1.1 1")
+            has_head = bool(separator) and not is_informational
+            if not has_head:
+                self._sock.settimeout(self._outgoing.timeout)
+            self._read_head()
+        version, status, reason = self._status_line
         if version not in _VERSIONS:
             raise UnknownProtocol(version)
         self.version = _VERSIONS[version]
@@ -122,10 +156,10 @@ class Response(HTTPResponse):
             length = self.by_name.get("content-length", "").partition(",")[0]
             self.length = int(length) if length.isdecimal() else None
         options = self.by_name.get("connection", "").lower()
-        self.says_keep_alive = "keep-alive" in options
-        is_persistent = "close" not in options and (self.version == 11 or self.says_keep_alive)
+        is_persistent = "close" not in options and (self.version == 11 or "keep-alive" in options)
         ends_with_connection = self.length is None and not self.chunked
-        self.will_close = not is_persistent or ends_with_connection
+        # After an early response, the server still expects the request's body.
+        self.will_close = not is_persistent or ends_with_connection or self.is_early
 
 
 def _read_headers(stream: io.BufferedIOBase) -> Headers:

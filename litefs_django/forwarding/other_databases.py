@@ -62,7 +62,7 @@ def _track_procedures(callproc: Callable[..., T]) -> Callable[..., T]:
 
 
 def _write(connection: BaseDatabaseWrapper, execute: Callable[[], T], *, many: bool = False) -> T:
-    current_request.raise_if_stopped(before_write=True)
+    current_request.raise_if_stopped()
     try:
         result = execute()
     except BaseException:

@@ -44,13 +44,13 @@ def stop_outer_views() -> None:
     @wraps(get_response)
     def get_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
         response = get_response(handler, request)
-        current_request.raise_if_stopped(before_write=False)
+        current_request.raise_if_stopped()
         return response
 
     @wraps(get_response_async)
     async def aget_or_stop(handler: base.BaseHandler, request: HttpRequest) -> Any:
         response = await get_response_async(handler, request)
-        current_request.raise_if_stopped(before_write=False)
+        current_request.raise_if_stopped()
         return response
 
     base.BaseHandler.get_response = get_or_stop  # type: ignore[assignment,method-assign]

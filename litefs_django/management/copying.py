@@ -33,7 +33,6 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.introspection import REQUESTS_TABLE
 from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer
@@ -295,7 +294,7 @@ def table_names(cursor: sqlite3.Cursor, schema: str) -> list[str]:
         f"SELECT name FROM {schema}.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
         "AND sql NOT LIKE 'CREATE VIRTUAL%'"
     )
-    return [name for (name,) in cursor.fetchall() if name != REQUESTS_TABLE]
+    return [name for (name,) in cursor.fetchall()]
 
 
 def _quoted(name: str) -> str:

@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.utils.http import http_date
 
-from litefs_django import conf
+from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install.extras import pip_command
 from litefs_django.monitoring import health_checks
@@ -85,7 +85,8 @@ def _run_check(request: HttpRequest, name: str) -> HttpResponse:
     settings = conf.get_settings()
     max_lag = _read_lag(request, _CHECKS[name])
     if name == "serving":  # "readiness" for the public, without names or reasons
-        is_ready = health_checks.is_ready(settings, max_lag)
+        # In an outage, this node answers no visitor who is logged in. It may be the only one that is cut off.
+        is_ready = health_checks.is_ready(settings, max_lag) and not node.has_outage()
         return JsonResponse({"serving": is_ready}, status=200 if is_ready else 503)
     if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240
         return HttpResponse(status=200 if health_checks.is_ready(settings, max_lag) else 503)
@@ -128,7 +129,7 @@ def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
     if settings.metrics.addresses is not None:
         is_allowed = any(address in network for network in settings.metrics.addresses)
     else:
-        is_allowed = address.is_loopback or address in (_parse_address(node.address) for node in settings.cluster.nodes)
+        is_allowed = address.is_loopback or address in (_parse_address(each.address) for each in settings.cluster.nodes)
     return "" if is_allowed else f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
 
 

@@ -16,7 +16,7 @@ from django.urls import LocalePrefixPattern, URLResolver, get_resolver
 from django.urls.resolvers import RegexPattern, RoutePattern
 from django.utils import translation
 
-from litefs_django.forwarding import read_or_write
+from litefs_django.forwarding import routing
 
 
 class View(NamedTuple):
@@ -40,7 +40,7 @@ class _NotImported(Exception):
 
 def find_view(method: str, path: str, is_asgi: bool) -> View:
     """Return the view of a request. Never fail: without a known view, requests share one queue."""
-    kind = "GET" if method in read_or_write.SAFE_METHODS else "POST"
+    kind = "GET" if method in routing.SAFE_METHODS else "POST"
     try:
         return _find_view(kind, path, is_asgi)
     except Exception:  # _NotImported, or any error of a pattern
@@ -55,7 +55,7 @@ def _find_view(kind: str, path: str, is_asgi: bool) -> View:
     if found is None:
         return View(f"{kind} (no view)", is_asgi)  # another application may be mounted beside Django
     route, pattern = found
-    only_reads = read_or_write.is_marked(pattern.callback, read_or_write.READS)
+    only_reads = routing.is_marked(pattern.callback, routing.READS)
     is_async = is_asgi and iscoroutinefunction(pattern.callback)
     return View(f"{kind} {route} ({pattern.lookup_str})", is_async, only_reads)
 

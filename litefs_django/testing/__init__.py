@@ -37,11 +37,22 @@ class _Helper(TestContextDecorator):
 
 
 class as_replica(_Helper):  # noqa: N801
-    """Behave as on a replica: a write raises NotPrimaryError, and the test client forwards it to a primary."""
+    """Behave as on a replica: a write raises NotPrimaryError, and only the views in READS run here.
+
+    The test client sends other requests to a primary. With `has_primary=False`, it gets the responses of an outage.
+    """
+
+    def __init__(self, *, has_primary: bool = True) -> None:
+        super().__init__()
+        self._has_primary = has_primary
 
     @contextmanager
     def create_context(self) -> Iterator[None]:
-        with simulation.running() as current, current.as_replica(), requests.forwarding(current):
+        with (
+            simulation.running() as current,
+            current.as_replica(has_primary=self._has_primary),
+            requests.forwarding(current),
+        ):
             yield
 
 

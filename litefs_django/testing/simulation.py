@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
 from typing import Any
@@ -48,6 +49,7 @@ class Simulation:
         # Set until the next commit that changes a row, which then raises CommitOutcomeUnknown.
         self.unknown_commit: UnknownCommit | None = None
         self._is_replica = False
+        self.has_primary = True
         # The number of `on_primary` blocks that are open. Meanwhile, all threads are on the primary.
         self._forwarded_count = 0
         # By connection, the number of its commit hooks before the site's outermost block.
@@ -58,16 +60,19 @@ class Simulation:
         self._failed: set[Any] = set()
 
     def status(self) -> NodeStatus:
-        return REPLICA if self._is_replica and not self._forwarded_count else PRIMARY
+        if not self._is_replica or self._forwarded_count:
+            return PRIMARY
+        return REPLICA if self.has_primary else replace(REPLICA, primary=None, lag=None)
 
     @contextmanager
-    def as_replica(self) -> Iterator[None]:
-        was_replica = self._is_replica
+    def as_replica(self, *, has_primary: bool) -> Iterator[None]:
+        before = self._is_replica, self.has_primary
         self._is_replica = True
+        self.has_primary = has_primary
         try:
             yield
         finally:
-            self._is_replica = was_replica
+            self._is_replica, self.has_primary = before
 
     @contextmanager
     def on_primary(self) -> Iterator[None]:
@@ -221,5 +226,7 @@ def _is_write(connection: Any, sql: str, params: Any) -> bool:
 
 
 def _as_not_primary_error(alias: str) -> NotPrimaryError:
-    message = f"Database {alias!r} cannot be written on node {REPLICA.name!r}. The primary is {PRIMARY.name!r}."
-    return NotPrimaryError(message, alias, Node(name=REPLICA.name, address=REPLICA.name), node.primary())
+    primary = node.primary()
+    where = f"The primary is {primary.name!r}." if primary else "No primary is known."
+    message = f"Database {alias!r} cannot be written on node {REPLICA.name!r}. {where}"
+    return NotPrimaryError(message, alias, Node(name=REPLICA.name, address=REPLICA.name), primary)

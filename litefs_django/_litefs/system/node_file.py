@@ -17,6 +17,7 @@ replaces it with a new file. It has these words (shared_words.py):
     10 history             number of the last grant whose history the databases share; 0 if unknown (Raft only)
     11 role changes        grows with each change of LiteFS's role; odd while it is the primary
     12 stalled             1 while this replica applies none of the primary's transactions
+    13 no primary since    time since which this node has known of no primary, or 0
 
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
@@ -47,7 +48,7 @@ ACCESS_HINT = (
     'LITEFS["ALLOW_OTHER"] to True, and run litefs_run with that user\'s group.'
 )
 
-_WORD_COUNT = 13
+_WORD_COUNT = 14
 
 # The index of each word.
 _FORMAT = 0
@@ -63,6 +64,7 @@ _WAITING = 9
 _HISTORY = 10
 _ROLE_CHANGES = 11
 _STALLED = 12
+_NO_PRIMARY = 13
 
 # The bits of the word "voting".
 _IS_VOTING = 1
@@ -186,6 +188,18 @@ class NodeFileWriter(_Writer):
         """Write if this replica is stalled. Then the health checks return 503, except `liveness`."""
         self._words[_STALLED] = 1 if is_stalled else 0
 
+    @property
+    def has_holder(self) -> bool:
+        """True if any node holds the lease. Always False without Raft."""
+        return self._words[_HOLDER] != 0
+
+    def set_has_primary(self, has_primary: bool) -> None:
+        """Write if this node knows of a primary. After too long without one, pages no longer wait for it."""
+        if has_primary:
+            self._words[_NO_PRIMARY] = 0
+        elif not self._words[_NO_PRIMARY]:
+            self._words[_NO_PRIMARY] = boottime_ns()
+
     def mark_stopping(self) -> None:
         """Make the health checks return 503, except `liveness`."""
         self._words[_STOPPING] = 1
@@ -286,6 +300,11 @@ class NodeFile:
     def is_stalled(self) -> bool:
         """Return True while this replica applies none of the primary's transactions."""
         return bool(self._read_current(_STALLED))
+
+    def seconds_without_primary(self) -> float:
+        """Return for how long this node has known of no primary; 0 if it knows one, and without a supervisor."""
+        since = self._read_current(_NO_PRIMARY)
+        return (boottime_ns() - since) / 1e9 if since else 0.0
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""

@@ -77,7 +77,7 @@ def _start_server(release: Path, socket_path: Path, variables: Mapping[str, str]
         options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
         return subprocess.Popen(
             [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
-            env={**os.environ, **variables, "LITEFS_TRIAL": "1"},
+            env={**os.environ, **variables, layout.TRIAL: "1"},
             stdout=sys.stderr,
             pass_fds=[listener.fileno()],
         )
@@ -94,7 +94,7 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
         return bool(prefix.strip("/")) and path.startswith(prefix)
 
     def get_like_caddy(url: str, headers: Mapping[str, str]) -> Response:
-        """Look for a static file on the disk, because the server does not serve it."""
+        """Look for a static file on the disk first, like Caddy."""
         path = urlsplit(url).path
         if not is_static(path):
             return get(url, headers)
@@ -104,7 +104,7 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
             # A page from the site's cache still has the hashes of the running release.
             roots.append(layout.CURRENT)
         is_found = any(os.path.exists(f"{root}/static/{name}") for root in roots)
-        return Response(200 if is_found else 404)
+        return Response(200) if is_found else get(url, headers)
 
     found = Visit(get_like_caddy, domains, lambda path: is_static(path) or is_upload(path)).check(path)
     return found.flaws | found.refusals

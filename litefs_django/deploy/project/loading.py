@@ -173,7 +173,7 @@ class Loader:
 
     def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:
         """Return the result of the task `visit_locally`, with the databases in this directory."""
-        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", "LITEFS_TRIAL": "1"})
+        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", layout.TRIAL: "1"})
         return loader._run(self._isolation(), _VISIT_SETTINGS, ["litefs_deploy", "--task=visit_locally"], arguments)
 
     def _isolation(self) -> Isolation:

@@ -11,7 +11,6 @@ import pytest
 from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 from django.utils.functional import SimpleLazyObject
-
 from litefs_django.db.side_effects import MAX_EFFECTS, SideEffects, describe_call, describe_mail
 
 

@@ -15,10 +15,10 @@ from django.core.cache import BaseCache, caches
 from django.http import HttpResponse
 from django.test import override_settings
 from hypothesis import HealthCheck, given, settings, strategies
-
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
-from litefs_django.db.current_request import RequestState
 from litefs_django.db.side_effects import SideEffects
+
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import cache_changes
 from tests.unit.contracts import covers
 

@@ -15,10 +15,10 @@ from django.db import OperationalError
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
+from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 
 from litefs_django import conf, node
 from litefs_django.db import current_request
-from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.current_request import StopReason
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import flow, log, receivers, receiving, signing, waiting

@@ -12,9 +12,9 @@ from django.db import OperationalError
 from django.dispatch import Signal
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
+from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 
 from litefs_django.db import current_request
-from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.current_request import RequestState, StopReason
 from litefs_django.forwarding import receivers
 from litefs_django.forwarding.transport import close_resources

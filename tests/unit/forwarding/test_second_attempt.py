@@ -15,10 +15,10 @@ from django.contrib.sessions.backends.db import SessionStore
 from django.core.mail import EmailMessage
 from django.core.mail.backends import locmem
 from django.http import HttpRequest
-
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
-from litefs_django.db.current_request import RequestState
 from litefs_django.db.side_effects import SideEffects
+
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import sent_mail
 from tests.unit.contracts import covers
 

@@ -35,6 +35,8 @@ _FOLLOW_TIMEOUT = 3.0
 _RETRY_INTERVAL = 0.25
 _KILL_TIMEOUT = 2.0  # until killed commands have ended
 _SHORTEST_SURVEY = 0.25
+_WRITES_WITH_DEFECT = 2.0  # for running writes, on a primary that cannot save them as it should
+_HANDOVER_TIME = 3.0  # of the time that is left to step down; running writes get the rest
 
 _SURVEY_SHARE = 0.25  # of the time that is left to step down; the rest is for the switchover
 
@@ -118,8 +120,12 @@ class SwitchoverCoordinator:
         for name in names:
             run_in_thread(partial(ask, name, "leaving"))
 
-    def switch_over(self, name: str, report: Callable[[str], None], catch_up: float = CATCH_UP_TIMEOUT) -> str:
+    def switch_over(
+        self, name: str, report: Callable[[str], None], catch_up: float = CATCH_UP_TIMEOUT, defect: Defect | None = None
+    ) -> str:
         """Hand this primary's role to node `name`. Return a message, or raise SupervisorError.
+
+        Only a `defect` of this node justifies interrupting a running write.
 
         Unlike `step_down`, this always releases the commit locks, because the node goes on serving. A stalled LiteFS
         could hand over after that, and lose a commit (Switchover.run). So an undecided LiteFS is killed first.
@@ -128,9 +134,14 @@ class SwitchoverCoordinator:
             raise SupervisorError("Another switchover is in progress.")
         timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
         timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
+        if defect:
+            # The views of a server that hangs will not finish.
+            writes = 0.0 if defect & Defect.SERVER_FAILS else _WRITES_WITH_DEFECT
+            timeouts = replace(timeouts, writes=writes, pages=0.0)
         switchover = Switchover(
             self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._litefs.lease
         )
+        switchover.may_interrupt = bool(defect)
         try:
             if self._config.on_primary:
                 switchover.wait_until_ready()
@@ -183,9 +194,16 @@ class SwitchoverCoordinator:
         name = self.best_successor(rank(others))
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
-        timeouts = replace(timeouts, catch_up=left, arrive=left)
+        timeouts = replace(timeouts, catch_up=left, writes=max(0.0, left - _HANDOVER_TIME), arrive=left)
         switchover = Switchover(
-            self._config, name, self._commit_locks, timeouts, logger.info, is_late, self._litefs.lease
+            self._config,
+            name,
+            self._commit_locks,
+            timeouts,
+            logger.info,
+            is_late,
+            self._litefs.lease,
+            may_interrupt=True,
         )
         try:
             switchover.run()

@@ -217,7 +217,7 @@ class Cycle(Watch):
             self._log_once(f"{decision.reason}, making {name} the primary")
             if decision.defect:
                 self._switchovers.announce([name], decision.reason)
-            result = self._switchovers.switch_over(name, self._log_once)
+            result = self._switchovers.switch_over(name, self._log_once, defect=decision.defect)
             logger.warning(result)
             self._logged.clear()
             if decision.defect & self._uncertain:

@@ -244,7 +244,7 @@ class OwnServerProbe(ServerProbe):
         if is_starting or is_reloading:
             return True
         # After a switchover, a request that has committed a part of its changes could not continue.
-        if silent_for < TIMEOUT_OF_UNFINISHED and unfinished_requests.exist(self._config.run_path):
+        if silent_for < TIMEOUT_OF_UNFINISHED and unfinished_requests.are_partly_saved(self._config.run_path):
             return True
         # All threads of the server may be waiting for that write.
         return self._is_other_process_writing(server.pid)

@@ -15,7 +15,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from litefs_django.db import current_request, dying_threads
-from litefs_django.db.current_request import RequestState, StopReason
+from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
@@ -74,8 +74,10 @@ class GuardedErrorWrapper(DatabaseErrorWrapper):
             raise_for_request(raised, self.wrapper.alias)  # type: ignore[attr-defined]
 
 
-# Causes that another node would not have.
-_FROM_NODE = (StaleConnection, LiteFSUnavailable, DiskFull, StandbyMissing)
+# Causes that end with a restart of LiteFS or with another primary.
+_FROM_FAILURE = (StaleConnection, LiteFSUnavailable)
+# Causes that a request would meet again.
+_LASTING = (DiskFull, StandbyMissing)
 
 
 def basic_error_code(error: BaseException) -> int:
@@ -104,16 +106,16 @@ def has_outdated_snapshot(error: OperationalError) -> bool:
 def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> None:
     """Raise the error of a statement that cannot run on this node.
 
-    Raise ForwardRequest instead if the current request can run on the primary, or again on this node. Return if the
-    statement can be skipped.
+    Raise ForwardRequest instead if the current request can start again. Return if the statement can be skipped.
     """
     cause = error.__cause__
-    is_for_cache = isinstance(error, NotPrimaryError) and is_cache_write(sql)
-    request = current_request.get()
-    if request is not None:
-        reason = _find_stop_reason(request, error, alias, is_for_cache=is_for_cache)
-        if reason is not None:
-            raise request.stop(error, reason) from cause
+    is_for_cache = isinstance(error, NotPrimaryError) and _is_cache_write(sql)
+    request = current_request.get_forwardable()
+    if request is not None and is_for_cache:
+        if request.may_restart and not request.skips_optional_writes:
+            raise request.stop(error) from cause
+    elif request is not None:
+        _report_to_request(request, error, alias)
     # A replica skips a write of the cache if it cannot forward the request. The cache itself ignores errors of INSERT
     # and UPDATE, but not of DELETE, which removes expired entries.
     if is_for_cache and sql.startswith("DELETE"):
@@ -123,34 +125,23 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     raise error from cause
 
 
-def _find_stop_reason(
-    request: RequestState, error: OperationalError, alias: str, *, is_for_cache: bool
-) -> StopReason | None:
-    """Return the reason for stopping the current request, or None if its view has to get the error."""
-    may_forward = current_request.get_forwardable() is not None
-    if is_for_cache:
-        is_skipped = request.skips_optional_writes or request.has_written
-        return StopReason.OPTIONAL if may_forward and not is_skipped else None
-    if isinstance(error, NotPrimaryError):
-        return StopReason.NODE if may_forward else None
-    if isinstance(error, ReadCanceled):
-        # A request that has written cannot run again, and its view may handle the error.
-        return StopReason.LONG_READ if may_forward and not request.has_written else None
-    if has_outdated_snapshot(error):
-        # The request runs again only if it was this backend that began the transaction without the writer lock.
-        return StopReason.STALE_SNAPSHOT if alias in request.begun_without_lock else None
-    return StopReason.NODE if may_forward and isinstance(error.__cause__, _FROM_NODE) else None
+def _report_to_request(request: RequestState, error: OperationalError, alias: str) -> None:
+    """Raise ForwardRequest if another start of the view can avoid the error. Otherwise, record a node's failure."""
+    is_failure = isinstance(error, NotPrimaryError | ReadCanceled) or isinstance(error.__cause__, _FROM_FAILURE)
+    lacks_lock = alias in request.begun_without_lock
+    # With the lock from the beginning of the transaction, no other writer could have outdated its snapshot.
+    is_outdated = lacks_lock and has_outdated_snapshot(error)
+    if request.may_restart and (is_failure or is_outdated):
+        request.needs_writer_lock = is_outdated or (lacks_lock and isinstance(error, NotPrimaryError))
+        raise request.stop(error) from error.__cause__
+    if request.failure is None and (is_failure or isinstance(error.__cause__, _LASTING)):
+        request.failure = error
 
 
-def is_cache_write(sql: str) -> bool:
+def _is_cache_write(sql: str) -> bool:
     """Return True if Django's database cache writes to its table with this statement."""
-    return written_table(sql) in _cache_tables()
-
-
-def written_table(sql: str) -> str | None:
-    """Return the table that a statement changes, if it has the form that Django gives it."""
     found = _WRITE.match(sql)
-    return None if found is None else found[2]
+    return found is not None and found[2] in _cache_tables()
 
 
 @lru_cache(maxsize=1)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import sqlite3
 
 from litefs_django import metrics
-from litefs_django._litefs.synchronous.received_file import State
+from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.db import current_request
-from litefs_django.db.backends.sqlite3.database_file import Role
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (
+    DiskFull,
     StandbyMissing,
     WriteRejected,
     basic_error_code,
@@ -32,17 +33,24 @@ _AFTER_FRAMES = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_SHMSIZE, sqlit
 
 
 def check_first_write(role: RoleTracker) -> None:
-    """Raise DiskFull if LiteFS may have no room: it can stop in such a commit after SQLite has acknowledged it.
+    """Raise the result of `find_obstacle`, if there is one."""
+    if obstacle := find_obstacle(role.database_file, role.received_file):
+        raise obstacle
 
-    Raise StandbyMissing if the commit could not be acknowledged.
+
+def find_obstacle(database_file: DatabaseFile, received: ReceivedFile) -> DiskFull | StandbyMissing | None:
+    """Return DiskFull if LiteFS may have no room: it can stop in such a commit after SQLite has acknowledged it.
+
+    Return StandbyMissing if a commit could not be acknowledged.
     """
-    if role.database_file.is_disk_full():
-        raise role.database_file.as_disk_full_error()
-    if role.received_file.state() is State.REFUSING:
-        raise StandbyMissing(
+    if database_file.is_disk_full():
+        return database_file.as_disk_full_error()
+    if received.state() is State.REFUSING:
+        return StandbyMissing(
             "Nothing was written: no other node is connected to receive the write, and "
             "LITEFS[\"SYNCHRONOUS_MODE\"] is 'strict'."
         )
+    return None
 
 
 def translate_error(error: sqlite3.Error, role: RoleTracker, wal_index: WalIndex, *, is_commit: bool) -> Exception:

@@ -12,10 +12,8 @@ from typing import Any, NamedTuple
 from litefs_django.db.backends.sqlite3.connection_state import Counters
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
-from litefs_django.db.backends.sqlite3.writing import request_ids
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit, Requests
 from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
-from litefs_django.db.current_request import Marker
 from litefs_django.exceptions import NotPrimaryError
 
 _SLOW = 0.1  # seconds after which a statement is interrupted, because the others wait for it
@@ -93,12 +91,12 @@ class GroupConnection:
     def roll_back(self) -> None:
         self._connection.rollback()
 
-    def run(self, sql: str, parameters: Any, markers: list[Marker]) -> Result | None:
+    def run(self, sql: str, parameters: Any) -> Result | None:
         """Run a statement, or undo it and return None. An exception means that the whole transaction is lost."""
         run = self._transaction.run
         run(StatementKind.SAVEPOINT, lambda: self._execute("SAVEPOINT statement"))
         try:
-            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters, markers))
+            result = run(StatementKind.DML, lambda: self._fetch_result(sql, parameters))
             if self._probe() == self._usual_comparisons:
                 return result
         except _STATEMENT_ERRORS:
@@ -137,7 +135,7 @@ class GroupConnection:
                 return None
             raise
 
-    def _fetch_result(self, sql: str, parameters: Any, markers: list[Marker]) -> Result:
+    def _fetch_result(self, sql: str, parameters: Any) -> Result:
         before = self._connection.total_changes
         self._deadline = time.monotonic() + _SLOW
         try:
@@ -147,9 +145,6 @@ class GroupConnection:
             self._deadline = math.inf
         rowid = None if cursor.lastrowid == _NO_ROWID else cursor.lastrowid
         changes = self._connection.total_changes - before
-        if changes:
-            for marker in markers:
-                request_ids.store(self._connection, self._counters, marker)
         return Result(rows, cursor.description, cursor.rowcount, rowid, changes)
 
     def _authorize(self, action: int, table: str | None, column: str | None, schema: str | None, _: object) -> int:

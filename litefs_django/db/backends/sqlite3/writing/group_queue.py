@@ -21,7 +21,6 @@ from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
-from litefs_django.db.backends.sqlite3.writing.request_ids import is_side_write, markers_for
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
 
@@ -68,12 +67,10 @@ class Statement:
     The queue's thread sets `result` and `outcome` while it has taken the statement. The caller reads them afterwards.
     """
 
-    def __init__(self, sql: str, parameters: Any, alias: str) -> None:
+    def __init__(self, sql: str, parameters: Any) -> None:
         self.sql = sql
         self.parameters = parameters
         self.request = current_request.get()
-        has_id = self.request is not None and bool(self.request.id)
-        self.markers = markers_for(self.request, alias, has_saved_rows=has_id and not is_side_write(sql))
         self.began = time.monotonic()
         self.result: Result | None = None
         self.outcome: Commit | CommitOutcomeUnknown | None = None
@@ -242,7 +239,7 @@ class GroupQueue:
                 # BEGIN has already recorded the wait of the first statement.
                 if len(taken) > 1:
                     metrics.observe_duration(metrics.writer_lock_wait, statement.began, self._alias)
-                statement.result = connection.run(statement.sql, statement.parameters, statement.markers)
+                statement.result = connection.run(statement.sql, statement.parameters)
             members = [member for member in taken if member.result is not None]
             is_usable = self._commit(connection, members)
         finally:

@@ -32,6 +32,10 @@ class NotOnStandby(Exception):
     """The standby will not confirm the transaction. The argument is the reason."""
 
 
+class NoStandby(NotOnStandby):
+    """SYNCHRONOUS_MODE is "strict", and no standby is connected. This node is still the primary."""
+
+
 def pauses(database_file: DatabaseFile, first: float = _SHORTEST_PAUSE) -> Iterator[float]:
     """Yield the seconds to sleep after each check that has failed."""
     pause = first
@@ -71,7 +75,7 @@ def is_received(database_file: DatabaseFile, received: ReceivedFile, grant: int,
     if received.grant() != grant or not database_file.node_file.has_valid_lease():
         raise NotOnStandby(ROLE_LOST)
     if received.state() is State.REFUSING:
-        raise NotOnStandby("no other node has received it, and none is connected")
+        raise NoStandby("no other node has received it, and none is connected")
     return False
 
 

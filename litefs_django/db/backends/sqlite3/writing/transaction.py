@@ -71,11 +71,6 @@ class Transaction:
             return False
         return not self._role.has_changed and not self._role.is_unusable()
 
-    @property
-    def has_written(self) -> bool:
-        """True from a transaction's first write until the next transaction begins."""
-        return self._changes_before is not None
-
     def run(self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
         """Run anything but a plain read, with the locks and checks that its kind needs.
 
@@ -106,7 +101,7 @@ class Transaction:
             statement = partial(self._run_watched, lock_database)
             run_with_cleanup(self._end_statement, self._begin, StatementKind.BEGIN_WRITE, statement)
 
-    def may_commit(self, kind: StatementKind) -> bool:
+    def _may_commit(self, kind: StatementKind) -> bool:
         """Return True for COMMIT, and for a RELEASE that may end the transaction."""
         return kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint)
 
@@ -147,7 +142,7 @@ class Transaction:
             self.spill_guard.close_buffer()
             self._changes_before = None
             self._began_with_savepoint = kind is StatementKind.SAVEPOINT
-        if self.may_commit(kind):
+        if self._may_commit(kind):
             return self._commit(statement, requests)
         if kind is StatementKind.SAVEPOINT:
             self.spill_guard.begin_savepoint()
@@ -296,7 +291,7 @@ class Transaction:
         `may_skip_check` allows to skip the check right after another one. Raise OperationalError ('database is
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
-        current_request.raise_if_stopped(before_write=True)
+        current_request.raise_if_stopped()
         try:
             waited = self._explain_timeout(
                 lambda: self.locks.take_writer_lock(self._role.is_unusable, with_commit_lock=with_commit_lock)

@@ -1,0 +1,114 @@
+"""Lets a thread that the site starts while it loads query the databases only on the primary.
+
+Such a *job* often sends what is due, and then records that. Each node starts it, so each would send the same mail, and
+the replicas' threads would then die at their first write. So a job waits at each query until its node is the primary.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakSet
+
+from django.apps import apps
+from django.db.backends.signals import connection_created
+
+from litefs_django import conf, node
+
+_WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "logging.")  # these only work for others
+_INTERVAL = 0.1  # seconds between two checks of the role
+_LONGEST_BLOCKAGE = 1.0  # seconds for which the loading of the site may wait for a job
+# Set in a server that runs beside the node's real one: the reader of a hold, and the trial of a release.
+_OTHER_SERVERS = ("LITEFS_COPY_PATH", "LITEFS_TRIAL")
+
+_loader: threading.Thread | None = None  # until Django has loaded the apps
+_older = WeakSet[threading.Thread]()  # the threads that the site has not started
+_jobs = WeakSet[threading.Thread]()
+
+
+def watch_loading() -> None:
+    """Take each thread that starts from now until the end of `apps.populate` for a job."""
+    global _loader
+    if _loader is not None or apps.ready:  # a test changes INSTALLED_APPS
+        return
+    _loader = threading.current_thread()
+    _older.update(threading.enumerate())
+    connection_created.connect(_add_wrapper)
+    set_ready = apps.ready_event.set
+
+    # Django has no signal for this moment (docs/reference/patches.md).
+    def end_loading() -> None:
+        global _loader
+        note_threads()
+        _loader = None
+        set_ready()
+
+    apps.ready_event.set = end_loading  # type: ignore[method-assign]
+
+
+def note_threads() -> None:
+    """Take the threads that have started since `watch_loading` for jobs. Call this again after the middleware."""
+    # A server may load the middleware in a thread of its own.
+    _older.add(threading.current_thread())
+    _jobs.update(filter(_is_new_job, threading.enumerate()))
+
+
+def _is_new_job(thread: threading.Thread) -> bool:
+    return thread not in _older and bool(job_of(thread))
+
+
+def job_of(thread: threading.Thread) -> str:
+    """Return the dotted name of the site's function that the thread runs, or ""."""
+    function = thread.function if isinstance(thread, threading.Timer) else getattr(thread, "_target", None)
+    if function is None and type(thread).__module__ != "threading":
+        function = type(thread)
+    while isinstance(function, partial):
+        function = function.func
+    if function is None:
+        return ""
+    name = f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', thread.name)}"
+    return "" if name.startswith(_WITHOUT_JOBS) else name
+
+
+def _add_wrapper(connection: Any, **kwargs: Any) -> None:
+    thread = threading.current_thread()
+    is_job = thread in _jobs or (_loader is not None and _is_new_job(thread))
+    if is_job and conf.is_enabled() and _wait_then_execute not in connection.execute_wrappers:
+        # First, because connection.execute_wrapper() removes the last one when its block ends.
+        connection.execute_wrappers.insert(0, _wait_then_execute)
+
+
+def _wait_then_execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    # A transaction must end, or its locks would block the node.
+    if not context["connection"].in_atomic_block and threading.current_thread() not in _older:
+        _wait_for_role()
+    return execute(sql, params, many, context)
+
+
+def _wait_for_role() -> None:
+    """Return once this node is the primary, or once the site cannot finish loading without this thread."""
+    is_other_server = any(name in os.environ for name in _OTHER_SERVERS)
+    loader_ran_at = time.monotonic()
+    while is_other_server or not node.is_primary():
+        if not threading.main_thread().is_alive():
+            # The process would wait for this thread forever. This exception ends a thread silently.
+            raise SystemExit
+        if not _is_loader_waiting():
+            loader_ran_at = time.monotonic()
+        elif time.monotonic() > loader_ran_at + _LONGEST_BLOCKAGE:
+            # This thread is a part of the loading, and no job.
+            _older.add(threading.current_thread())
+            return
+        time.sleep(_INTERVAL)
+
+
+def _is_loader_waiting() -> bool:
+    """Return True if the loading thread waits for another one, as in Thread.join() or Queue.get()."""
+    loader = _loader
+    frame = None if loader is None else sys._current_frames().get(loader.ident or 0)
+    return frame is not None and frame.f_globals is vars(threading)
