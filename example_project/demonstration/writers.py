@@ -24,8 +24,7 @@ INTERRUPTION = 1.0
 CHART_SECONDS = 60
 # Seconds after a fault in which the writes through the other nodes are counted.
 AFTER_FAULT = 10.0
-# 502 is the page "Saved": the primary has failed between the commit and the response.
-SAVED = (201, 502)
+SAVED = 201
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +63,7 @@ class FaultReport:
         return node in self.survivors and sent < self.began + AFTER_FAULT
 
     def add(self, status: int | None, seconds: float) -> None:
-        if status in SAVED:
+        if status == SAVED:
             self.saved += 1
         else:
             self.failed += 1
@@ -109,7 +108,7 @@ class Tally:
             node, sent = self.waiting.pop(number)
             if self._report and self._report.covers(node, sent):
                 self._report.add(status, now - sent)
-            if status in SAVED:
+            if status == SAVED:
                 pause = now - self.times[-1] if self.times else 0.0
                 self.acknowledged += 1
                 self.times.append(now)

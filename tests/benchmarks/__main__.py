@@ -11,8 +11,8 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits costs deployed directories distances failover hold losses many_files migrations queues "
-    "site sizes strangers uploads versions workers"
+    "backup caches commits costs deployed directories distances failover hold hop losses many_files migrations "
+    "queues site sizes strangers uploads versions workers"
 )
 
 

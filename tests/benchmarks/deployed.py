@@ -9,6 +9,7 @@ through 12 connections with TLS. The sides take turns, and a ratio is the median
 - A page reads 20 rows. A write inserts a row, and then reads the last one.
 - A form is a logged-in POST with `atomic()`, a redirect, and the next page.
 - The CPU time of a request is that of all three machines. So it includes replication, and what idle nodes use.
+- `hop` counts only the primary's machine, for a page that it receives directly ("now") and through a replica.
 - The idle CPU time is that of one machine in a second. "launcher" is the process that starts gunicorn.
 - The `atomic()` blocks are those of `commits`, with 16 writers on local nodes. The machines are off by then.
 
@@ -37,9 +38,9 @@ DEPLOYS = 3
 SECONDS = 2
 IDLE_SECONDS = 3
 NOW = "now"
-SELECTABLE_PARTS = ["pages", "writes", "idle", "deploys", "blocks"]
+SELECTABLE_PARTS = ["pages", "hop", "writes", "idle", "deploys", "blocks"]
 # The request, where it is sent, and the target beside the plain site.
-PAGES = [(PAGE, "primary", "at least 0.85"), (PAGE, "replica", "at least 0.85"), (STATIC, "primary", "")]
+PAGES = [(PAGE, "primary", "at least 0.85"), (PAGE, "replica", ""), (STATIC, "primary", "")]
 WRITES = [(name, where, "") for name in (WRITE, FORM) for where in ("primary", "replica")]
 
 Row = dict[str, Any]
@@ -52,10 +53,13 @@ def run(*parts: str) -> list[Row]:
     rows: list[Row] = []
     if selected != {"blocks"}:
         with ExitStack() as stack, redirect_stdout(sys.stderr):
-            sites = {NOW: Site(stack), LAST: Site(stack, LAST)}
-            sites[LAST].start_plain_site()
+            sites = {NOW: Site(stack)}
+            if selected - {"hop", "blocks"}:
+                sites[LAST] = Site(stack, LAST)
+                sites[LAST].start_plain_site()
             on_machines = {
                 "pages": measure_requests(sites, PAGES),
+                "hop": measure_hop(sites[NOW]),
                 "writes": measure_requests(sites, WRITES),
                 "idle": measure_idle(sites),
                 "deploys": measure_deploys(sites),
@@ -88,6 +92,16 @@ def measure_requests(sites: dict[str, Site], requests: list[tuple[str, str, str]
         yield from _rows(f"{name}s a second, {where}", _take_turns(sides, TURNS), plain=target)
     for site in sites.values():
         assert site.find_primary() == site.primary, "The primary has changed."
+
+
+def measure_hop(site: Site) -> Iterator[Row]:
+    def load(where: str) -> Sample:
+        cpu = site.load(PAGE, where, SECONDS, only_primary=True).cpu
+        return Sample(sum(cpu.values()), cpu)
+
+    sides = {NOW: partial(load, "primary"), "forwarded": partial(load, "replica")}
+    _take_turns(sides, 1)  # warms up
+    yield from _rows("the primary's ms for a page", _take_turns(sides, TURNS), forwarded="at most 0.5 more")
 
 
 def measure_idle(sites: dict[str, Site]) -> Iterator[Row]:

@@ -20,9 +20,9 @@ _COMMANDS = {
 KINDS = ("worker", "Caddy", "LiteFS", "lease", "supervisor", "launcher", "other")
 
 
-def cpu_ms(machines: Machines, *, is_plain: bool = False) -> Counter[str]:
-    """Return the milliseconds so far of the plain site's services, or of all else on the machines."""
-    pattern = f"litefs-test-{machines.computer}-*"
+def cpu_ms(machines: Machines, *, is_plain: bool = False, only: int | None = None) -> Counter[str]:
+    """Return the milliseconds so far of the plain site's services, or of all else on the machines, or on one."""
+    pattern = f"litefs-test-{machines.computer}-{only or '*'}"
     root = Path("/sys/fs/cgroup")
     cgroups = [*root.glob(pattern), *root.glob(f"unified/{pattern}")]
     plain = _by_kind([service for cgroup in cgroups for service in cgroup.rglob("plain*.service")])

@@ -8,6 +8,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -159,7 +160,7 @@ class Site:
         self.project.deploy(*arguments)
         return Sample(time.monotonic() - began, {})
 
-    def load(self, name: str, where: str, seconds: int) -> Sample:
+    def load(self, name: str, where: str, seconds: int, *, only_primary: bool = False) -> Sample:
         """Return the rate on the "primary", a "replica" or the "plain" site. A form counts with its next page."""
         is_plain = where == "plain"
         port = PLAIN_PORT if is_plain else 443
@@ -176,9 +177,10 @@ class Site:
             f"--script={script}",
             f"https://{DOMAIN}:{port}{_PATHS[name]}",
         ]
-        before = cpu_ms(self.machines, is_plain=is_plain)
+        measure = partial(cpu_ms, self.machines, is_plain=is_plain, only=self.primary if only_primary else None)
+        before = measure()
         output = run(*self.machines.enter(self.machines.computer), *command)
-        used = cpu_ms(self.machines, is_plain=is_plain) - before
+        used = measure() - before
         self.machines.set_hosts({DOMAIN: [1, 2, 3]})
         found = re.search(r"(\d+) requests in .*\nRequests/sec: +([\d.]+)", output)  # errors would stand between them
         assert found, output

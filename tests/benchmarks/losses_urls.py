@@ -10,7 +10,7 @@ from tests.support.project.models import Tag
 
 
 def write(request: HttpRequest) -> JsonResponse:
-    """Create a tag in both databases. "Saved" promises only the first commit."""
+    """Create a tag in both databases."""
     response: JsonResponse = views.tag(request)
     Tag.objects.using("second").create(name=request.GET["name"])
     return response

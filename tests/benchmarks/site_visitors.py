@@ -64,7 +64,7 @@ class SiteVisitor:
         """Write through a new connection. Return True if the write was acknowledged. Several threads may call this."""
         form = {"token": token, "csrfmiddlewaretoken": self._csrf_token}
         reply = server.fetch("POST", "/articles/1/like/", form, self._headers())
-        assert reply.status in (200, 502, 503, 504), reply
+        assert reply.status in (200, 500, 503, 504), reply
         if reply.status == 200:
             self.likes.append(token)
         return reply.status == 200

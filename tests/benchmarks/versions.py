@@ -1,7 +1,8 @@
 """Requests per second of this version and of the last released one.
 
 Each side has three nodes with Raft and gunicorn. Four clients load one side at a time, in LITEFS_BENCH_ROUNDS turns of
-half a second. A page makes ten small queries. The ratio is the median of the rounds, with their quartiles.
+half a second. A page makes ten small queries. The ratio is the median of the rounds, with their quartiles. This
+version has all pages in READS, because the last one ran them on replicas. `hop` measures the default.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ REQUESTS: dict[str, Request] = {
 def run() -> list[dict[str, Any]]:
     options: dict[str, Any] = {"server": "gunicorn", "django": {"ROOT_URLCONF": "tests.benchmarks.versions_urls"}}
     figures = []
-    with running(release=LAST, **options) as old, running(**options) as new:
+    with running(release=LAST, **options) as old, running(READS=["*"], **options) as new:
         sides = {"old": (old.primary, old.standby), "new": (new.primary, new.standby)}
         assert len({Visitor().get(primary, "/page/").json["package"] for primary, _ in sides.values()}) == 2
         for name, request in REQUESTS.items():

@@ -35,8 +35,7 @@ _JUDGE = Path(__file__).with_name("porcupine")
 class Operation:
     """A transaction that reads a register, and may replace its value.
 
-    Times are nanoseconds of CLOCK_BOOTTIME. `outcome` is "ok", "saved" (written, but `read` is unknown), "failed"
-    (no effect) or "unknown".
+    Times are nanoseconds of CLOCK_BOOTTIME. `outcome` is "ok", "failed" (no effect) or "unknown".
     """
 
     register: str
@@ -80,8 +79,7 @@ class Registers:
         except (OSError, HTTPException) as error:
             outcome = "failed" if isinstance(error, NotConnected) else unknown
         else:
-            saved = "failed" if value is None else "saved"
-            outcomes = {Outcome.ACKNOWLEDGED: "ok", Outcome.SAVED: saved, Outcome.REFUSED: "failed"}
+            outcomes = {Outcome.ACKNOWLEDGED: "ok", Outcome.REFUSED: "failed"}
             outcome = outcomes.get(outcome_of(reply), unknown)
             found = reply.json if outcome == "ok" else found
         done = Operation(register, client, began, boottime_ns(), outcome, found["value"], value, found["node"])

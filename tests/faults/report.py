@@ -15,7 +15,6 @@ _HEADINGS = (
     "Rounds",
     "Requests",
     "Acknowledged",
-    '"Saved"',
     "Refused",
     "Unknown",
     "Lost",
@@ -59,7 +58,6 @@ def _cells(fault: str, rounds: Sequence[Round]) -> list[str]:
     counts = [
         outcomes.total(),
         outcomes[Outcome.ACKNOWLEDGED],
-        outcomes[Outcome.SAVED],
         outcomes[Outcome.REFUSED] + outcomes[Outcome.UNSENT],
         outcomes[Outcome.UNKNOWN],
         sum(len(each.lost) for each in rounds),

@@ -96,7 +96,7 @@ def hang_server(play: Round, node: Node, *, after_commit: bool = False) -> None:
             is_writing = any(
                 find_holder(path(node.run_path, DATABASE)) for path in (writer_lock_path, commit_lock_path)
             )
-            if is_writing or unfinished_requests.exist(node.run_path) != after_commit:
+            if is_writing or unfinished_requests.are_partly_saved(node.run_path) != after_commit:
                 return False
             play.repairs.push(stack.pop_all())
             return True

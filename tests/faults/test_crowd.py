@@ -58,7 +58,7 @@ def test_the_others_write_without_a_primary_that_was_cut_off(hosts: Cluster) -> 
         traffic.pause = 0.5
         saved = start_writers(traffic, replicas)
         hosts.wait_for(lambda: len(saved) == 2 * WRITERS, "all have written")
-    ends = [*saved, *(visit.ended for visit in traffic.visits if visit.status in (200, 502, 503, 504))]
+    ends = [*saved, *(visit.ended for visit in traffic.visits if visit.status in (200, 500, 503, 504))]
     check_duration(max(ends) - failed, below=LEASE_TTL + 10)
     check_duration(now() - failed, below=35)  # a response that had begun ends by TCP's keep-alive, after 25 s
     hosts.network.heal()

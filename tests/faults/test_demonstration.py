@@ -86,7 +86,7 @@ def log_in(browser: Browser, url: str, password: str) -> bool:
     """On a busy host, the password's hash can take longer than the example's short FORWARDING_TIMEOUT."""
     browser.get(f"{url}/admin/login/")
     response = browser.post(f"{url}/admin/login/?next=/admin/", username="admin", password=password)
-    assert response.status in (200, 502, 503, 504), response.text
+    assert response.status in (200, 500, 503, 504), response.text
     return response.status == 200
 
 

@@ -41,11 +41,6 @@ def test_failed_write_with_an_effect() -> None:
     assert not is_linearizable(FIRST, failed, operation(5, 20))
 
 
-def test_saved_without_its_page() -> None:
-    """The write has taken effect before its response."""
-    saved = operation(3, 0, 20, "saved")
-    assert is_linearizable(FIRST, saved, operation(5, 20))
-    assert not is_linearizable(FIRST, saved, operation(5, 10))
 
 
 def test_unknown_outcome() -> None:

@@ -15,5 +15,5 @@ def test_kill_the_primary(start_cluster: MakeCluster, server: str) -> None:
     with Traffic(cluster.replicas) as traffic, traffic.disturbed():
         cluster.primary.kill("all")
     traffic.check(cluster)
-    assert {write.status for write in traffic.visits} <= {200, 502, 503, 504}
+    assert {write.status for write in traffic.visits} <= {200, 500, 503, 504}
     assert all(node.found("SENTRY") for node in cluster.nodes)

@@ -23,7 +23,7 @@ type operation struct {
 	Client   int
 	Write    *int   // the new value, unique; nil if the operation only reads
 	Read     int    // the value before; 0 if nothing was written yet
-	Outcome  string // "ok", "saved" (written, but Read is unknown), "failed" (no effect) or "unknown"
+	Outcome  string // "ok", "failed" (no effect) or "unknown"
 	Began    int64  // nanoseconds of one monotonic clock
 	Ended    int64
 	line     string

@@ -56,8 +56,6 @@ class FileOwner:
                 node, f"/file/{self.name}?version={written}", headers=ACCEPT_JSON, timeout=TIMEOUT
             )
             version = reply.json["version"] if reply.status == 200 else None
-            if written and outcome_of(reply) is Outcome.SAVED:
-                version = written
             error = "" if reply.status == 200 else f"{reply.status} {reply.body[:300]!r}"
         self.uses.append(Use(self.name, node.name, bool(written), began, version, self.saved, error))
         return version

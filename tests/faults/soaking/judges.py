@@ -19,8 +19,6 @@ from tests.support.visitor import Outcome
 CRASHED = "crashed or hung"
 
 _DAMAGE = (WrongData.__name__, "malformed", "not a database")  # in errors that no fault excuses
-_REQUEST_IDS = "litefs_requests"  # the ids of forwarded requests expire, so two copies of the same rows may differ here
-_REPLACING = ("create", "replace", "delete")  # tasks that discard all transfers
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +59,7 @@ def content_of(file: Path) -> Content:
     with closing(sqlite3.connect(f"file:{file}?immutable=1", uri=True)) as connection:
         cursor = connection.cursor()
         ledger.check_integrity(cursor)
-        schema = cursor.execute("SELECT * FROM sqlite_schema WHERE tbl_name != ?", [_REQUEST_IDS]).fetchall()
+        schema = cursor.execute("SELECT * FROM sqlite_schema").fetchall()
         digests = {"sqlite_schema": _digest(schema)}
         for kind, name, *_ in schema:
             if kind == "table":
@@ -96,15 +94,11 @@ def find_stale(calls: Sequence[Call]) -> Iterator[str]:
 def find_lost(calls: Sequence[Call], content: Content) -> Iterator[str]:
     """Compare a database with all calls to it. A new edition replaces the writes to the earlier ones."""
     counts = Counter(content.names)
-    replaced = max((call.ended for call in calls if call.task in _REPLACING), default=-math.inf)
     for call in calls:
         if counts[call.name] > 1:
             yield f"saved twice: {call}"
         if call.outcome is Outcome.REFUSED and counts[call.name]:
             yield f"refused, but present: {call}"
-        # This response names no edition.
-        if call.outcome is Outcome.SAVED and call.began > replaced and not counts[call.name]:
-            yield f"lost: {call}"
         if call.saved is None or call.saved.edition < content.version.edition:
             continue
         if call.saved > content.version or (call.name and not counts[call.name]):
