@@ -43,6 +43,7 @@ class Cluster(CleanedUp):
     - `tables`: False leaves the nodes without a database. That is the default for bare nodes without a server.
     - `shares_media`: `Node.media` is a shared directory. Several nodes need a `server` for that.
     - `django`: Django settings. All other keyword arguments are keys of LITEFS, such as `LEASE_TTL=30`.
+      project/settings.py describes the default of `READS`.
     """
 
     def __init__(

@@ -94,9 +94,9 @@ def _out_of_order(kept: Sequence[Visit]) -> list[str]:
 def _wrong_losses(lost: Sequence[Visit], kept: Sequence[Visit], disturbance: Disturbance) -> list[str]:
     wrong = []
     for write in lost:
-        # The node that acknowledged the last write before this one was the primary. "Saved" names no node.
-        earlier = [other for other in kept if other.by and other.ended < write.began]
-        if write.by and earlier and earlier[-1].by != write.by:
+        # The node that acknowledged the last write before this one was the primary.
+        earlier = [other for other in kept if other.ended < write.began]
+        if earlier and earlier[-1].by != write.by:
             wrong.append(f"acknowledged by an old primary: {write}, after {earlier[-1]}")
         if not _touches([write], disturbance.losses):
             wrong.append(f"lost without a failure: {write}")
@@ -143,7 +143,7 @@ def _stale(visits: Iterable[Visit], disturbance: Disturbance) -> list[str]:
 
 
 def _wrong_answers(visits: Iterable[Visit], disturbance: Disturbance) -> list[str]:
-    """Find errors without a fault, and errors during a fault other than a write's "Saved", 503, 504 and a brief 500."""
+    """Find errors without a fault, and errors during a fault other than 503, 504 and a brief 500."""
     wrong = []
     for visit in visits:
         if visit.outcome is Outcome.ACKNOWLEDGED:
@@ -153,7 +153,7 @@ def _wrong_answers(visits: Iterable[Visit], disturbance: Disturbance) -> list[st
             wrong.append(f"{answer} without a fault: {visit}")
         elif visit.status == 500 and not _touches([visit], disturbance.moments):
             wrong.append(f"persistent 500: {visit}")
-        elif visit.status not in (None, 500, 503, 504) and not visit.claims_saved:
+        elif visit.status not in (None, 500, 503, 504):
             wrong.append(f"unexpected {answer}: {visit}")
     return wrong
 

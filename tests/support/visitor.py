@@ -27,17 +27,16 @@ def now() -> float:
 
 class Outcome(Enum):
     ACKNOWLEDGED = "acknowledged"
-    SAVED = "saved"  # 502: the first commit is saved, but the page was lost
-    REFUSED = "refused"  # 503: nothing was written
+    REFUSED = "refused"  # 503, or the 500 "Not saved": nothing was written
     UNKNOWN = "unknown"
     UNSENT = "unsent"  # no connection
 
 
 def outcome_of(reply: Reply) -> Outcome:
     """Return what the response to a request with ACCEPT_JSON promises."""
-    # A proxy's own 502 promises nothing.
-    if reply.status == 502 and reply.body.startswith(b"{") and reply.json.get("title") == "Saved":
-        return Outcome.SAVED
+    # Any other 500 promises nothing.
+    if reply.status == 500 and reply.body.startswith(b"{") and reply.json.get("title") == "Not saved":
+        return Outcome.REFUSED
     return {200: Outcome.ACKNOWLEDGED, 503: Outcome.REFUSED}.get(reply.status, Outcome.UNKNOWN)
 
 
@@ -62,7 +61,7 @@ class Visit:
     @property
     def claims_saved(self) -> bool:
         """True if the response says that this write's tag is saved."""
-        return bool(self.kind) and self.outcome in (Outcome.ACKNOWLEDGED, Outcome.SAVED)
+        return bool(self.kind) and self.outcome is Outcome.ACKNOWLEDGED
 
     def __str__(self) -> str:
         does = f"writes ({self.kind})" if self.kind else "reads"

@@ -7,8 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from django.conf import settings
-from django.core import mail
-from django.core.cache import cache
 from django.db import OperationalError, connection, transaction
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.test import Client
@@ -62,13 +60,6 @@ def write_in_atomic(name: str) -> None:
         Tag.objects.create(name=name)
 
 
-def cache_and_mail(name: str) -> str:
-    is_first = cache.add(name, 1)
-    mail.send_mail(name, "text", None, ["a@example.com"])
-    Tag.objects.create(name=name)
-    return str(is_first)
-
-
 ACTIONS: dict[str, Callable[[str], object]] = {
     "read": lambda name: outcome(Tag.objects.count),
     "create": lambda name: outcome(lambda: Tag.objects.create(name=name)),
@@ -81,7 +72,6 @@ ACTIONS: dict[str, Callable[[str], object]] = {
     "inner": lambda name: (
         Client(SERVER_NAME=settings.ALLOWED_HOSTS[-1].replace("*", "any")).post(f"/inner/?name={name}").content.decode()
     ),
-    "cache-and-mail": cache_and_mail,
     "thread": lambda name: in_thread(lambda: Tag.objects.create(name=name)),
     "function-in-thread": lambda name: in_thread(lambda: create(name)),
     "function-in-atomic": lambda name: in_thread(transaction.atomic(lambda: create(name))),
@@ -104,6 +94,7 @@ def stream(request: HttpRequest, action: str) -> StreamingHttpResponse:
 
 
 VIEWS = {
+    "default": view,
     "plain": view,
     "listed": view,
     "writes": writes(view),
@@ -111,14 +102,18 @@ VIEWS = {
     "handles": handles_not_primary(view),
     "stream": stream,
 }
-# A route for each case, because a replica remembers the routes that have written.
 urlpatterns = [path(f"{kind}/{each}/", VIEWS[kind], {"action": each}) for kind in VIEWS for each in ACTIONS]
 urlpatterns.append(path("inner/", lambda request: HttpResponse(ACTIONS["create"](request.GET["name"]))))
+READS = ["/plain/*", "/listed/*", "/writes/*", "/handles/*"]
 WRITES = ["/listed/*"]
 
 TWICE = ["replica", "primary"]
 # By method and path: the role in each run of the view, its response, and the number of new rows.
 EXPECTED = {
+    "GET /default/read/": (["primary"], "ok", 0),
+    "GET /default/create/": (["primary"], "ok", 1),
+    "GET /default/thread/": (["primary"], "ok", 1),
+    "GET /stream/create/": (["primary"], "ok", 1),
     "GET /plain/read/": (["replica"], "ok", 0),
     "POST /plain/read/": (["primary"], "ok", 0),
     "POST /plain/create/": (["primary"], "ok", 1),
@@ -130,7 +125,6 @@ EXPECTED = {
     "GET /plain/with-delete/": (TWICE, "ok", 0),
     "GET /plain/temporary/": (["replica"], "ok", 0),
     "GET /plain/function/": (TWICE, "primary", 1),
-    "GET /plain/cache-and-mail/": (TWICE, "True", 1),
     "GET /listed/create/": (["primary"], "ok", 1),
     "GET /writes/create/": (["primary"], "ok", 1),
     "POST /reads/read/": (["replica"], "ok", 0),

@@ -8,6 +8,9 @@ settings of Django:
 - SECOND_DATABASE, OTHER_DATABASE: True adds a database, on LiteFS or beside it.
 - MORE_APPS, TEMPLATE_DIRS: lists.
 - TRACING: True starts Sentry and OpenTelemetry.
+
+Unlike a real site, this one has a default for LITEFS["READS"]: the pages that show a node's own copy. Pass `READS=[]`
+to a cluster or to `serve` for the default of the product, or `READS=["*"]` to let replicas run each GET request.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from __future__ import annotations
 import gc
 import json
 import os
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 # Garbage collection is a third of each start. Benchmarks keep the default.
@@ -23,6 +28,15 @@ if "LITEFS_TEST_SESSION" in os.environ:
 
 _changes = json.loads(os.environ.get("LITEFS_TEST_SETTINGS", "{}"))
 _pages = _changes.pop("PAGES", None)
+
+_OWN_COPY = ["/ping/", "/read/", "/page/*", "/authors/", "/has/", "/ledger/", "/file/*", "/disk/show/*", "/disk/count/"]
+
+
+def _has_reads_setting() -> bool:
+    """Return False for the earlier releases, which reject the key. Some tests must not import the package yet."""
+    package = find_spec("litefs_django")
+    return package is not None and Path(str(package.origin)).with_name("forwarding").joinpath("routing.py").exists()
+
 
 SECRET_KEY = "only for tests"
 INSTALLED_APPS = [
@@ -54,6 +68,8 @@ else:
     MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware", "django.contrib.sessions.middleware.SessionMiddleware"]
     ROOT_URLCONF = "tests.support.project.visits"
     ALLOWED_HOSTS = ["*"]
+    if _has_reads_setting():
+        LITEFS.setdefault("READS", _OWN_COPY)
     LOGGING = {
         "version": 1,
         "disable_existing_loggers": False,

@@ -28,7 +28,7 @@ def version_in(path: Path) -> int:
 
 
 def view(request: HttpRequest, name: str) -> JsonResponse:
-    """Write the given version, if there is one. This is a GET request, so it stays on its node."""
+    """Write the given version, if there is one. This is a GET request, so that it can be in READS."""
     path = Path(settings.MEDIA_ROOT, name)
     version = int(request.GET.get("version", 0))
     if not version:

@@ -25,14 +25,14 @@ from django.http import FileResponse, HttpRequest, HttpResponse, JsonResponse, S
 from django.http.response import HttpResponseBase
 from django.template import engines
 from django.template.response import TemplateResponse
-from django.utils.decorators import method_decorator, sync_and_async_middleware
+from django.utils.decorators import sync_and_async_middleware
 from django.utils.deprecation import MiddlewareMixin
 from django.utils.functional import SimpleLazyObject
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
 
 from litefs_django import NotPrimaryError, conf
-from litefs_django.decorators import handles_not_primary, reads, writes
+from litefs_django.decorators import handles_not_primary, writes
 from litefs_django.files.storage import DatabaseStorage
 from tests.support.project.models import Author
 
@@ -610,25 +610,6 @@ class Marked(View):
         return told(request)
 
 
-@method_decorator(csrf_exempt, name="dispatch")
-@reads
-class Search(View):
-    def post(self, request: HttpRequest) -> JsonResponse:
-        return told(request)
-
-
-@csrf_exempt
-@reads
-def search(request: HttpRequest) -> JsonResponse:
-    return told(request)
-
-
-@csrf_exempt
-@reads
-async def asearch(request: HttpRequest) -> JsonResponse:
-    return await sync_to_async(told)(request)
-
-
 def file(request: HttpRequest) -> FileResponse:
     """Return a streaming response after a failed write whose exception was suppressed."""
     swallowed_wholly(request.GET["name"])
@@ -691,7 +672,6 @@ def failing(request: HttpRequest) -> JsonResponse:
 
 
 @csrf_exempt
-@reads
 def report(request: HttpRequest) -> HttpResponseBase:
     """Read until the file `until` exists. With `stream`, do that while the response is sent."""
 
