@@ -1,13 +1,13 @@
 """The responses that visitors get when the primary's machine fails, and whether they are true.
 
 Three nodes run the workers of a deploy, with default settings. On each, eight visitors write about once a second, with
-a single statement or in atomic(), and eight request pages that each read for 0.2 s. A row has no unique key, so a
-request that runs twice leaves two. The failed machine returns once writes through both others succeed, so it cannot
+a single statement or in atomic(), and eight request pages that each read for 0.2 s. Each write first calls a mock
+service, as a payment would. The failed machine returns once writes through both others succeed, so it cannot
 hide what they lack.
 
 The table counts the requests through those two survivors, from the failure until all three nodes work again. `Wrong`
-counts the findings in all requests: a write that is saved twice, a false "saved" or "not saved", or a page that lacks
-the write after a "Saved". Each finding and each failed request is printed, and the round's logs are kept in `build`.
+counts the findings in all requests: a write that is saved twice or calls the service twice, and a false "saved" or
+"not saved". Each finding and each failed request is printed, and the round's logs are kept in `build`.
 
 Arguments select interfaces and failures, such as `asgi cut_off`. `paused` runs only if it is named. These change the
 cluster: `last_release`, `two_databases`, and `asynchronous`, which shows that the program finds lost writes.
@@ -36,7 +36,7 @@ from tests.support.endpoint import Endpoint
 from tests.support.network import network_problem
 from tests.support.node import Node
 from tests.support.readers import Page, Readers
-from tests.support.traffic import SENT_AGAIN, Step, Traffic
+from tests.support.traffic import Step, Traffic
 from tests.support.visitor import Outcome, Visit, now
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "20"))
@@ -90,43 +90,32 @@ COLUMNS = {
     "failures": "Failures",
     "writes": "Writes",
     "waited": f"Waited over {WAITED:g} s",
-    "acknowledged": "Saved, with their page",
-    "saved": '"Saved", without it',
+    "acknowledged": "Saved",
     "refused": '"Not saved"',
     "unknown": '"May or may not"',
     "errors": "Other errors",
     "pages": "Pages",
     "failed_pages": "Failed pages",
+    "doubled": "Doubled calls",
     "wrong": "Wrong",
 }
 
 
 class Writers(Traffic):
-    """Visitors who write at random moments. After a "Saved", the next page must show the write."""
+    """Visitors who write at random moments."""
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
-        super().__init__([*nodes] * WRITERS)
-        self.unseen: list[str] = []
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__([*cluster.nodes] * WRITERS)
+        self.service = cluster.directory / f"calls-of-{self.name}"
 
     def _repeat(self, endpoint: Endpoint, steps: Sequence[Step]) -> None:
         visitor = self.new_visitor()
-        counted = 0
         while not self.stopping.wait(random.uniform(0, PAUSE)):
             write = random.choice([visitor.tag, visitor.write])(endpoint)
             self.visits.append(write)
             if write.outcome is Outcome.UNKNOWN:
                 # It may still be applied, after a later write of this visitor.
                 visitor = self.new_visitor()
-                counted = 0
-            elif write.claims_saved and write.kind != "tag":
-                counted += 1
-                if write.outcome is Outcome.SAVED:
-                    self._expect(visitor.read(endpoint), counted)
-
-    def _expect(self, read: Visit, value: int) -> None:
-        self.visits.append(read)
-        if read.outcome is Outcome.ACKNOWLEDGED and read.value < value:
-            self.unseen.append(f'not shown after "Saved": {read}, instead of {value}')
 
 
 def run(*parts: str) -> list[dict[str, Any]]:
@@ -134,6 +123,8 @@ def run(*parts: str) -> list[dict[str, Any]]:
     if problem := network_problem() or disk_problem():
         raise SystemExit(problem)
     options = {key: value for part in parts for key, value in VARIANTS.get(part, {}).items()}
+    if "last_release" not in parts:
+        options["READS"] = []
     figures = []
     for interface in _selected(INTERFACES, parts) or INTERFACES:
         with running(server=interface, server_options=SERVER_OPTIONS, network=True, disks=DISK, **options) as cluster:
@@ -185,26 +176,24 @@ def _keeping_logs(cluster: Cluster, name: str) -> Iterator[list[str]]:
 
 def _play(cluster: Cluster, failure: Failure, bad: list[str]) -> tuple[dict[str, int], float]:
     """Let the primary fail once. Return the counts and the longest wait of a write, and add bad responses to `bad`."""
-    with Readers(cluster.nodes, READERS, kinds=READS) as readers, Writers(cluster.nodes) as writers:
+    with Readers(cluster.nodes, READERS, kinds=READS) as readers, Writers(cluster) as writers:
         cluster.wait_voting()
         primary = cluster.wait_settled()
         survivors = cluster.others(primary)
-        for node in survivors:
-            node.forget_output()
         with writers.disturbed() as failed:
             with failure(cluster, primary):
                 writers.wait_for_writes(survivors)
             cluster.start()
     writes = [write for write in writers.writes() if write.asked != primary.name and write.ended > failed]
     pages = [page for page in readers.pages if page.node != primary.name and page.ended > failed]
-    wrong = [*writers.findings(cluster), *writers.unseen, *_find_wrong_in_second(cluster, writers)]
+    wrong = [*writers.findings(cluster), *_find_wrong_in_second(cluster, writers)]
     bad += wrong
     bad += [str(write) for write in writes if not write.claims_saved]
     bad += [str(page) for page in pages if page.status != 200]
     if bad:
         bad.append(f"{primary.name} failed at {failed:.2f}")
-    repeats = sum(len(node.found(SENT_AGAIN)) for node in survivors)
-    counts = {**_count(writes, pages), "wrong": len(wrong), "sent_again": repeats}
+    doubled = sum(count > 1 for count in writers.calls().values())
+    counts = {**_count(writes, pages), "wrong": len(wrong), "doubled": doubled}
     return counts, max(write.ended - write.began for write in writes)
 
 
@@ -216,7 +205,6 @@ def _count(writes: Sequence[Visit], pages: Sequence[Page]) -> dict[str, int]:
         "writes": len(writes),
         "waited": sum(write.ended - write.began > WAITED for write in writes),
         "acknowledged": outcomes[Outcome.ACKNOWLEDGED],
-        "saved": outcomes[Outcome.SAVED],
         "refused": outcomes[Outcome.REFUSED],
         "unknown": unknown,
         "errors": outcomes[Outcome.UNKNOWN] + outcomes[Outcome.UNSENT] - unknown,

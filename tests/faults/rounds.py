@@ -24,7 +24,10 @@ from tests.support.visitor import Outcome, Visit, now
 
 T = TypeVar("T")
 
-HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128}  # the options of a cluster for all faults
+# Some visitors write with GET. Without this, such a view could start twice.
+WRITES = ["/visit/*"]
+# The options of a cluster for all faults.
+HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128, "WRITES": WRITES}
 THREADS = 8  # of a server, at most
 TRANSACTIONS = ("autocommit", "atomic", "read-first", "savepoints")  # of project/visits.py
 # Seconds.
@@ -51,6 +54,7 @@ class Round(Traffic):
     def __init__(self, cluster: Cluster, fault: str, chance: random.Random) -> None:
         super().__init__(cluster.nodes)
         self.cluster, self.fault, self.chance = cluster, fault, chance
+        self.service = cluster.directory / f"calls-of-{self.name}"
         # The faults change these.
         self.repairs = ExitStack()
         self.ended: list[Node] = []  # they start again after the repairs
@@ -199,6 +203,8 @@ class Round(Traffic):
         """Send many requests at once, until each living thread that has run a view answers with 200."""
         # Under ASGI, Django answers with a 500 in threads that run no views.
         views = [visit for visit in self.visits if visit.status != 500 or self.primary.server != "uvicorn"]
+        if self.primary.litefs.get("READS") == []:  # no request reaches the views of a replica
+            views = [visit for visit in views if visit.by == self.cluster.primary.name]
         threads = {visit.thread: visit.by for visit in views if visit.thread}
         nodes, first, began = self.cluster.nodes * THREADS, len(self.visits), now()
         while True:

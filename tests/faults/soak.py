@@ -27,6 +27,7 @@ from typing import TextIO
 from tests.faults.false_health import PATIENCE
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
+from tests.faults.rounds import WRITES
 from tests.faults.soaking.audit import check_restore, check_restored_files
 from tests.faults.soaking.ledgers import SIZES, Ledgers
 from tests.faults.soaking.planned_round import PlannedRound
@@ -36,7 +37,6 @@ from tests.support.disks import disk_problem
 from tests.support.machine import aborting_mounts_every, fuse_problem
 from tests.support.network import network_problem
 from tests.support.node import Node
-from tests.support.traffic import SENT_AGAIN
 
 SHOWN = 3  # findings of each kind in a round
 LINES = 40  # of each node's output with them
@@ -89,6 +89,8 @@ class Soak:
                 django={"ROOT_URLCONF": "tests.support.project.ledger_views"},
                 SYNCHRONOUS_MODE=not options.asynchronous,
                 BACKUP=backup.as_uri(),
+                READS=["*"] if options.reads else [],
+                WRITES=WRITES,
                 network=True,
                 clocks=True,
                 disks=DISK,
@@ -121,8 +123,7 @@ class Soak:
         settling = max(play.settling, default=math.nan)
         files = sum(use.version is not None for owner in play.file_owners for use in owner.uses)
         figures = f"{len(play.visits)} requests, {len(play.lost)} lost, {files} uses of files"
-        repeats = sum(line.count(SENT_AGAIN) for node, size in log_sizes.items() for line in _lines_after(node, size))
-        figures += f", {repeats} sent again"
+        figures += f", {len(play.calls())} calls of the service"
         figures += f", settled after {settling:.1f} s"
         figures += f", longest pause {play.longest_pause:.1f} s"
         print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
@@ -194,6 +195,7 @@ def main() -> int | str:
     parser.add_argument(
         "--asgi", action=argparse.BooleanOptionalAction, help="use uvicorn, or gunicorn (default: random)"
     )
+    parser.add_argument("--reads", action="store_true", help="let replicas run all pages, with READS")
     parser.add_argument("--asynchronous", action="store_true", help="turn SYNCHRONOUS_MODE off: faults may lose writes")
     parser.add_argument("--regions", default="AAA", help="a node for each letter: B is 30 ms from A, and 90 ms from C")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")

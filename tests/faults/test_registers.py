@@ -41,8 +41,6 @@ def test_failed_write_with_an_effect() -> None:
     assert not is_linearizable(FIRST, failed, operation(5, 20))
 
 
-
-
 def test_unknown_outcome() -> None:
     """The write may take effect at any later time, but only once, or never."""
     unknown = operation(3, 0, 20, "unknown")

@@ -1,4 +1,4 @@
-"""Each fault of table.py, as a round of the soak test with little traffic. All settings are the defaults."""
+"""Each fault of table.py, as a round of the soak test with little traffic. Replicas run some pages."""
 
 from __future__ import annotations
 

@@ -12,9 +12,11 @@ import itertools
 import math
 import random
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Endpoint
@@ -23,8 +25,6 @@ from tests.support.machine import CleanedUp, wait_until
 from tests.support.visitor import Outcome, Visit, Visitor, now
 
 Step = Callable[[Visitor, Endpoint], Visit]
-
-SENT_AGAIN = "is sent again"  # in a node's log, for each repeat of a forwarded request
 
 _numbers = itertools.count(1)
 
@@ -47,6 +47,7 @@ class Traffic(CleanedUp):
         self.disturbance = NO_DISTURBANCE
         self.pause = pause
         self.calm_after = math.inf  # see Visitor
+        self.service: Path | None = None  # see Visitor
         self.stopping = threading.Event()
         self._steps = steps or (Visitor.tag,)
         self._is_roaming = roaming
@@ -74,7 +75,7 @@ class Traffic(CleanedUp):
 
     def new_visitor(self) -> Visitor:
         """Return a visitor whose rows `check` judges. Add each of its visits to `visits`."""
-        return Visitor(f"{self.name}-{next(_numbers)}", self.calm_after)
+        return Visitor(f"{self.name}-{next(_numbers)}", self.calm_after, self.service)
 
     def _repeat(self, endpoint: Endpoint, steps: Sequence[Step]) -> None:
         visitor = self.new_visitor()
@@ -133,7 +134,14 @@ class Traffic(CleanedUp):
         counters = dict(cluster.answering[0].query("SELECT name, value FROM cluster_counter"))
         own = [name for name in rows if name.startswith(f"{self.name}-")]
         findings, self.lost = find_wrong(self.visits, own, counters, self.disturbance)
+        findings += [f"started {count} times: {name}" for name, count in self.calls().items() if count > 1]
         return [*findings, *(["nodes differ"] if any(other != rows for other in others) else [])]
+
+    def calls(self) -> Counter[str]:
+        """Return how often the view of each write has called the service."""
+        if self.service is None or not self.service.exists():
+            return Counter()
+        return Counter(self.service.read_text().split())
 
     def check(self, cluster: Cluster) -> None:
         """Stop, and fail if there are findings."""

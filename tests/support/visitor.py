@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from http.client import HTTPException
 from http.cookies import SimpleCookie
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -75,12 +76,14 @@ class Visitor:
     """Sends one request at a time to any node, with the same cookies and CSRF token.
 
     After `calm_after`, none of its transactions stays open, not even that of a request which has waited until then.
+    The view of each write first adds its name to the file `service`, as a shop's view would charge a card.
     """
 
-    def __init__(self, name: str = "", calm_after: float = math.inf) -> None:
+    def __init__(self, name: str = "", calm_after: float = math.inf, service: Path | None = None) -> None:
         self.name = name or f"visitor{next(_numbers)}"  # also the name of its counter
         self.cookies: dict[str, str] = {}
         self._calm_after = calm_after
+        self._service = service
         self._count = 0
 
     def fetch(
@@ -124,6 +127,8 @@ class Visitor:
         self._count += 1
         name, began = f"{self.name}-{self._count}", now()
         query = urlencode({"visitor": self.name, "name": name, "hold": f"{hold:.2f}", "calm_after": self._calm_after})
+        if self._service is not None and kind:
+            query += "&" + urlencode({"service": self._service})
         body = b"" if method == "POST" else None
         try:
             reply = self.fetch(node, method, f"{path}?{query}", body, ACCEPT_JSON, timeout=TIMEOUT)

@@ -6,46 +6,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 
-import pytest
-
-from tests.support.cluster import Cluster
-from tests.support.fixtures import MakeCluster, Serve
+from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 from tests.support.pages import add_author, authors, held
 from tests.support.verdicts import check_duration
 from tests.support.visitor import Visitor, now
-
-
-@pytest.fixture
-def cluster(shared_cluster: MakeCluster) -> Cluster:
-    return shared_cluster()
-
-
-def test_no_node_repeats_a_write_without_response(cluster: Cluster, serve: Serve, server: str, tmp_path: Path) -> None:
-    """The primary commits the write of a GET request, and fails before it responds.
-
-    The view runs again on the node that forwarded the request, which may be the primary by then. Its write then
-    finds the request's id.
-    """
-    serve(server, *cluster.nodes, FORWARDING_TIMEOUT=60)
-    cluster.wait_voting()
-    primary, replicas = cluster.primary, cluster.replicas
-
-    def get(how: str, node: Node) -> int:
-        # With such a `code`, a request goes to the primary first.
-        return node.fetch("GET", f"/delayed/{how}/?name={node.name}-{how}&code={'a' * 16}&until={tmp_path}/go").status
-
-    with ThreadPoolExecutor(4) as threads:
-        writes, reads = (threads.map(partial(get, how), replicas) for how in ("write", "read"))
-        primary.wait_for_line("ran node", 4)
-        primary.kill("all")  # its server keeps the connections open
-        assert list(writes) == [502, 502]
-        for node in replicas:
-            node.wait_for_line(f"ran {node.name}-read")
-        (tmp_path / "go").touch()
-        assert list(reads) == [200, 200]
 
 
 def test_lease_expires_during_transaction(start_cluster: MakeCluster) -> None:

@@ -31,10 +31,8 @@ def test_read_your_writes(
     assert authors(primary) == authors(replica) == []  # opens the databases
     with taking(0, below=0.5):
         assert ran_on(primary.fetch("GET", "/authors/", headers=[cookie_ahead()])) == primary.name
-    for responding in (primary, replica):
-        with taking(timeout, below=timeout + 1.7):
-            assert ran_on(replica.fetch("GET", "/authors/", headers=[cookie_ahead()])) == responding.name
-        primary.kill_server()
+    with taking(timeout, below=timeout + 1.7):
+        assert ran_on(replica.fetch("GET", "/authors/", headers=[cookie_ahead()])) == primary.name
 
 
 @pytest.mark.exhaustive

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.node import Node
 from tests.support.project.versioned_files import version_in
-from tests.support.visitor import ACCEPT_JSON, TIMEOUT, Outcome, Visitor, now, outcome_of
+from tests.support.visitor import ACCEPT_JSON, TIMEOUT, Visitor, now
 
 
 @dataclass(frozen=True, slots=True)

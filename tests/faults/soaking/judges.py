@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-import math
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

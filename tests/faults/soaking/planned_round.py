@@ -182,7 +182,7 @@ class PlannedRound(Round):
         pause = _FEW_WRITES if self.plan.has_few_writes else 0.02
         while not self.stopping.wait(pause):
             replicas = [node for node in self.cluster.nodes if not node.node_file.has_valid_lease()]
-            visitor = Visitor(self.new_visitor().name)  # without `calm_after`, which would end the delay
+            visitor = Visitor(self.new_visitor().name, service=self.service)  # `calm_after` would end the delay
             write = self.note(visitor.write(chance.choice(replicas), "commit-first", _LATE_PAGE))
             if write.outcome is not Outcome.ACKNOWLEDGED:
                 self.stopping.wait(_LATE_PAGE)

@@ -21,9 +21,16 @@ import litefs_django
 from tests.support.project.models import Counter, Tag
 
 
+def _call_service(request: HttpRequest) -> None:
+    if "service" in request.GET:
+        with open(request.GET["service"], "a") as calls:
+            calls.write(f"{request.GET['name']}\n")
+
+
 @csrf_exempt
 def tag(request: HttpRequest) -> JsonResponse:
     """Create a tag. Names are not unique, so that duplicate writes are visible."""
+    _call_service(request)
     Tag.objects.create(name=request.GET["name"])
     return JsonResponse({"node": settings.LITEFS["NODE"]})
 
@@ -34,6 +41,7 @@ def visit(request: HttpRequest, kind: str) -> JsonResponse:
 
     It stays open for `hold` seconds, though not after `calm_after` (seconds of CLOCK_BOOTTIME).
     """
+    _call_service(request)
     visitor = request.GET["visitor"]
     left = float(request.GET["calm_after"]) - time.clock_gettime(time.CLOCK_BOOTTIME)
     TRANSACTIONS[kind](visitor, request.GET["name"], max(0.0, min(float(request.GET["hold"]), left)))

@@ -158,8 +158,7 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
 
 def test_templates(get: Get, tmp_path: Path) -> None:
     check_host_and_static_files(get)
-    is_shared = "/static/charts/" in (tmp_path / "Caddyfile").read_text()
-    assert get("/static/charts/a.png") == ((200, "", "site.test") if is_shared else (404, "", ""))
+    assert get("/static/charts/a.png") == (200, "", "site.test")
     check_proxies(get)
     check_own_urls(get, tmp_path / "p")
 
@@ -198,4 +197,4 @@ def check_host_and_static_files(get: Get) -> None:
         cache_control = "public, max-age=31536000, immutable" if is_immutable else ""
         assert get(name[name.index("/") :]) == (200, cache_control, name)
     for name in ("css/a.ba9876543210.css", "CACHE/css/output.ba9876543210.css", "css/*.0123456789ab.css"):
-        assert get(f"/static/{name}") == (404, "", "")
+        assert get(f"/static/{name}") == (200, "", "site.test"), "the site gets the request"

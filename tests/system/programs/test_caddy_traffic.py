@@ -55,6 +55,7 @@ class Server(BaseHTTPRequestHandler):
             self.machine.checks += 1
             self.wfile.write(b"HTTP/1.0 %d -\r\n\r\n" % self.machine.readiness)
         else:
+            self.machine.last_target = self.path
             self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\nown")
 
     def do_POST(self) -> None:
@@ -75,6 +76,7 @@ class Machine:
         self.readiness, self.checks = 200, 0
         self.bodies: list[bytes] = []
         self.waited: str | None = None
+        self.last_target = ""
         self.last_lines: queue.Queue[bytes] = queue.Queue()
         server = stack.enter_context(LocalServer(type("Server", (Server,), {"machine": self})))
         self.public, self.plain, self.own, other = write_files(directory, server.url, has_peers=True)
@@ -115,15 +117,16 @@ class Machine:
         with self.request(path) as response:
             return response.read()
 
-    def forward(self, body: bytes, connect_timeout: float = 30, runner: asyncio.Runner | None = None) -> bytes:
+    def forward(self, body: bytes, timeout: float = 30, runner: asyncio.Runner | None = None) -> bytes:
         outgoing = OutgoingRequest(
             url=f"https://localhost:{self.own}",
             method="POST",
             target="/",
             headers=[("Host", "site.test"), ("Content-Length", str(len(body))), (HOP, "signed")],
             body=Body(io.BytesIO(body), len(body), ""),
-            timeout=10,
-            connect_timeout=connect_timeout,
+            timeout=timeout,
+            withholds_body=True,
+            connect_timeout=timeout,
             identity=IDENTITY,
         )
         return runner.run(send_async(outgoing)) if runner else b"".join(http_client.send(outgoing))
@@ -271,53 +274,43 @@ def test_quick_responses_to_posts_are_whole(machine: Machine) -> None:
     assert "incomplete response" not in (machine.directory / "log").read_text()
 
 
-def test_forwarded_writes_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_asgi", [False, True], ids=["wsgi", "asgi"])
+def test_forwarded_writes_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch, is_asgi: bool) -> None:
     monkeypatch.setattr(http_client, "new_connection", connect := Mock(wraps=applications.new_connection))
     monkeypatch.setattr(http_client, "MAX_IDLE", 0)
     caddy = machine.start()
-    assert [machine.forward(b"1"), machine.forward(b"2"), connect.call_count] == [b"1", b"2", 1]
-    # Without a body, nothing can be held back, so each request has its own connection.
-    assert [machine.forward(b""), machine.forward(b""), connect.call_count] == [b"", b"", 3]
-
-    caddy.kill()
-    caddy.wait()
-    caddy = machine.start()
-    assert [machine.forward(b"3"), connect.call_count] == [b"3", 4]
-
-    caddy.send_signal(signal.SIGSTOP)
-    os.waitpid(caddy.pid, os.WUNTRACED)
-    with pytest.raises(NotSent):
-        machine.forward(b"never", connect_timeout=0.1)
-    caddy.send_signal(signal.SIGCONT)
-    assert machine.forward(b"4") == b"4"
-    assert machine.bodies == [b"1", b"2", b"3", b"4"]
-
-    # A client without CONFIRMS would send a whole request on an open connection.
-    with closing(applications.new_connection(f"https://localhost:{machine.own}", IDENTITY)) as connection:
-        connection.request("POST", "/", b"5", {HOP: "signed", "Litefs-Waited": "1.5"})
-        with connection.getresponse() as response:
-            assert response.will_close
-    assert machine.waited == "1.5", "Caddy removes this header only from the requests of visitors"
-
-
-def test_forwarded_writes_share_a_connection_under_asgi(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_client, "new_connection", connect := Mock(wraps=applications.new_connection))
-    caddy = machine.start()
     with asyncio.Runner() as runner:
-        forward = partial(machine.forward, runner=runner)
-        assert [forward(b"1"), forward(b"2"), forward(b"3"), connect.call_count] == [b"1", b"2", b"3", 1]
-        assert [forward(b""), forward(b""), connect.call_count] == [b"", b"", 3]
+        forward = partial(machine.forward, runner=runner if is_asgi else None)
+        assert [forward(b"1"), forward(b"2"), connect.call_count] == [b"1", b"2", 1]
 
         caddy.kill()
         caddy.wait()
         caddy = machine.start()
-        assert [forward(b"4"), forward(b"5")] == [b"4", b"5"]
+        assert [forward(b"3"), connect.call_count] == [b"3", 2]
 
         caddy.send_signal(signal.SIGSTOP)
         os.waitpid(caddy.pid, os.WUNTRACED)
+        # The first request finds an open connection, and the second one does not.
         for _ in range(2):
             with pytest.raises(NotSent):
-                forward(b"never", connect_timeout=0.1)
+                forward(b"never", timeout=0.2)
         caddy.send_signal(signal.SIGCONT)
-        assert [forward(b"6"), forward(b"crash")] == [b"6", b""]
-    assert machine.bodies == [b"1", b"2", b"3", b"4", b"5", b"6", b"crash"]
+        assert [forward(b"4"), forward(b"crash")] == [b"4", b""]
+    assert machine.bodies == [b"1", b"2", b"3", b"4", b"crash"]
+
+
+def test_forwarded_pages_share_a_connection(machine: Machine) -> None:
+    machine.start()
+    with closing(applications.new_connection(f"https://localhost:{machine.own}", IDENTITY)) as connection:
+        connection.request("GET", "/", headers={HOP: "signed"})
+        with connection.getresponse() as response:
+            assert (response.read(), response.will_close) == (b"own", False)
+        connection.request("POST", "/", b"5", {HOP: "signed", "Litefs-Waited": "1.5"})
+        connection.getresponse().close()
+    assert machine.waited == "1.5", "Caddy removes this header only from the requests of visitors"
+
+
+def test_a_missing_static_file_goes_on_to_the_site(machine: Machine) -> None:
+    machine.start()
+    target = "/static/made%20on%3Fdemand%25.css?v=1&w=%20"
+    assert (machine.page(target), machine.last_target) == (b"own", target)

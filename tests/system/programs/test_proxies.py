@@ -49,16 +49,6 @@ def wait_until_used(node: Node, proxies: list[Proxy]) -> None:
         node.wait_for(partial(proxy.uses, node), f"{proxy.name} uses {node.name}")
 
 
-def is_listening(node: Node) -> bool:
-    try:
-        node.connect().close()
-    except ConnectionRefusedError:
-        return False
-    except ConnectionResetError:
-        pass
-    return True
-
-
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_headers_and_private_paths(site: Cluster, program: str, tmp_path: Path) -> None:
     """Django sees the visitor's scheme and host. The visitor can neither set them, nor reach the health checks."""
@@ -111,26 +101,30 @@ def test_litefs_hangs(site: Cluster, proxies: list[Proxy]) -> None:
 
 
 def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
-    """It sends writes to the primary. If that fails, it sends them to another node, which waits for the next one."""
+    """It sends WebSockets there."""
     old, new = site.primary, site.replica
     with Proxy("haproxy", site.nodes, tmp_path) as proxy:
         site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(old)}"], "it finds the primary")
         site.promote(new)
         site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(new)}"], "it finds the new one")
-        new.kill("all")
-        # A server that is still exiting accepts the connection and resets it. HAProxy must not repeat such a write.
-        new.wait_for(lambda: not is_listening(new), "its port is closed")
-        assert Visitor().tag(proxy).status == 200
+        upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket")]
+        assert {proxy.fetch("GET", "/has/?name=x", headers=upgrade).json["node"] for _ in site.nodes} == {new.name}
 
 
-@pytest.mark.exhaustive
-def test_haproxy_prefers_nodes_with_a_primary(site: Cluster, tmp_path: Path) -> None:
-    """Without a majority, it uses the last node nevertheless."""
-    survivor = site.replica
-    name = f"web{site.host(survivor)}"
-    with Proxy("haproxy", site.nodes, tmp_path) as proxy:
+def test_public_pages_without_a_majority(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """No node passes the health check, so each proxy uses the last one nevertheless."""
+    site = make_cluster(server="gunicorn", django=SETTINGS, READS=[], FORWARDING_TIMEOUT=1)
+    with site, ExitStack() as stack:
+        proxies = [stack.enter_context(Proxy(program, site.nodes, tmp_path / program)) for program in PROGRAMS]
+        haproxy = proxies[0]
+        survivor = site.replica
         for node in site.others(survivor):
             node.kill_remaining()
-        site.wait_for(lambda: proxy.healthy_servers("serving") == [name], "only one node serves")
-        site.wait_for(lambda: name not in proxy.healthy_servers("nodes"), "it is not preferred")
-        assert proxy.fetch("GET", "/has/?name=x").json["node"] == survivor.name
+        site.wait_for(lambda: survivor.fetch("GET", "/litefs/serving").status == 503, "the outage has begun")
+        site.wait_for(lambda: not haproxy.healthy_servers("nodes"), "HAProxy has noticed it")
+        for proxy in proxies:
+            site.wait_for(partial(shows_page, proxy), f"{proxy.name} shows a page")
+
+
+def shows_page(proxy: Proxy) -> bool:
+    return proxy.fetch("GET", "/has/?name=x").status == 200
