@@ -7,7 +7,7 @@ import traceback
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import DEFAULT, AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -16,7 +16,6 @@ from django.apps import AppConfig
 from django.apps.registry import Apps
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.contrib.staticfiles.handlers import StaticFilesHandler
-from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage, Storage
@@ -48,15 +47,6 @@ def test_the_handler_wraps_each_layer_and_asks_for_the_view() -> None:
     assert convert.call_count == 2
     with patch.object(base.BaseHandler, "resolve_request", return_value=ResolverMatch(view, (), {})):
         assert handler.get_response(RequestFactory().get("/unknown")).status_code == 200
-
-
-@covers("BaseHandler.make_view_atomic")
-def test_the_handler_lets_the_view_be_wrapped() -> None:
-    handler = base.BaseHandler()
-    handler.load_middleware()
-    handler.resolve_request = Mock(return_value=ResolverMatch(view, (), {}))  # type: ignore[method-assign]
-    with patch.object(base.BaseHandler, "make_view_atomic", return_value=lambda request: HttpResponse(status=202)):
-        assert handler.get_response(RequestFactory().get("/")).status_code == 202
 
 
 @covers("BaseHandler.get_response", "BaseHandler.get_response_async")
@@ -159,17 +149,6 @@ def test_a_resolver_stores_its_loaded_patterns() -> None:
     assert resolver.url_patterns is vars(resolver)["url_patterns"]
 
 
-@covers("cache.set", "cache.set_many", "cache.add", "cache.delete", "cache.delete_many", "cache.incr", "cache.decr")
-@pytest.mark.parametrize("name", ["set", "set_many", "add", "delete", "delete_many", "incr", "decr"])
-async def test_async_changes_of_a_cache_pass_the_patched_methods(name: str) -> None:
-    arguments: dict[str, list[Any]] = {"set_many": [{"a": 2}], "add": ["b", 2], "delete": ["a"], "delete_many": [["a"]]}
-    cache = LocMemCache(__name__, {})
-    cache.set("a", 1)
-    with patch.multiple(LocMemCache, autospec=True, set=DEFAULT, add=DEFAULT, delete=DEFAULT, incr=DEFAULT):
-        await getattr(cache, f"a{name}")(*arguments.get(name, ["a", 2]))
-    assert cache.get_many(["a", "b"]) == {"a": 1}
-
-
 @covers("FieldFile.url", "FieldFile._committed")
 def test_an_assigned_file_is_not_committed() -> None:
     field = models.FileField(storage=FileSystemStorage(base_url="/media/"))
@@ -208,6 +187,20 @@ def test_the_registry_starts_the_created_app() -> None:
     with patch.object(AppConfig, "create", return_value=app), patch.object(app, "ready") as ready:
         Apps(["json"])
     ready.assert_called_once_with()
+
+
+@covers("apps.ready_event.set")
+def test_the_registry_sets_its_event_after_the_last_ready() -> None:
+    app = AppConfig.create("json")
+    steps = []
+
+    def replace_set() -> None:
+        app.apps.ready_event.set = lambda: steps.append("set")  # type: ignore[method-assign]
+        steps.append("ready")
+
+    with patch.object(app, "ready", replace_set):
+        Apps([app])
+    assert steps == ["ready", "set"]
 
 
 @covers("settings._wrapped", "_TestState")

@@ -37,13 +37,10 @@ sqlite3.dbapi2.connect Storage.__getattribute__ sys.addaudithook tempfile.NamedT
 # Prints the functions that are replaced in loops, whose names a search of the source cannot see.
 PATCH_IN_LOOPS = """
 import builtins, io, os, pathlib, shutil, socket, sqlite3, subprocess, sys, tempfile
-from django.core.cache.backends.locmem import LocMemCache as cache
 from litefs_django.deploy.isolation import rules, stand_ins
-from litefs_django.forwarding import cache_changes
 
-owners = {name: each for name, each in sys.modules.items() if name not in ("__main__", "posixpath")} | {"cache": cache}
+owners = {name: each for name, each in sys.modules.items() if name not in ("__main__", "posixpath")}
 before = {name: dict(vars(each)) for name, each in owners.items()}
-cache_changes.track()
 stand_ins.StandIns(rules.Isolation(pathlib.Path(sys.argv[1])), is_confined=False).install()
 for owner, old in before.items():
     for name, value in vars(owners[owner]).items():
@@ -74,9 +71,9 @@ def test_the_list_has_the_patches_of_loops(tmp_path: Path) -> None:
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.unit.settings"}
     command = [sys.executable, "-B", "-c", PATCH_IN_LOOPS, str(tmp_path)]
     patched = set(subprocess.check_output(command, cwd=ROOT, env=environment, text=True).split())
-    assert {"cache.decr", "os.rmdir"} <= patched
+    assert "os.rmdir" in patched
     assert patched - LISTED == set()
-    assert {name for name in patched if not name.startswith("cache.")} <= set(PATCHES_OF_ISOLATION.split())
+    assert patched <= set(PATCHES_OF_ISOLATION.split())
 
 
 def test_isolated_runs_get_no_further_patch(sources: dict[Path, str]) -> None:

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from argparse import ArgumentParser
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -197,6 +198,25 @@ def test_the_temporary_directory_is_chosen_again(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", None)
     assert tempfile.gettempdir() == str(tmp_path)
+
+
+@covers("sys._current_frames")
+def test_the_frame_of_a_waiting_thread_is_in_the_module_threading() -> None:
+    done = threading.Event()
+    waiter = threading.Thread(target=lambda: done.wait())
+    joiner = threading.Thread(target=lambda: waiter.join())
+    waiter.start()
+    joiner.start()
+    try:
+        deadline = time.monotonic() + 10
+        for thread, names in ((waiter, {"wait"}), (joiner, {"join", "_wait_for_tstate_lock"})):
+            while (frame := sys._current_frames()[thread.ident or 0]).f_code.co_name not in names:
+                assert time.monotonic() < deadline
+                time.sleep(0.001)
+            assert frame.f_globals is vars(threading)
+    finally:
+        done.set()
+        joiner.join()
 
 
 @covers("Thread._target")

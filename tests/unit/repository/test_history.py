@@ -42,10 +42,6 @@ def refused(status: int | None, began: float) -> Visit:
     return visit(2, began, outcome=outcome, status=status, value=0, session=0)
 
 
-def saved(began: float) -> Visit:
-    return visit(2, began, outcome=Outcome.SAVED, status=502, by="", value=0, session=0)
-
-
 def kinds(*visits: Visit, rows: str = "anna-1", counter: int = 1) -> list[str]:
     """Judge these visits after a first write."""
     findings, _ = find_wrong([visit(1, BEFORE), *visits], rows.split(), {"anna": counter}, DISTURBANCE)
@@ -86,20 +82,12 @@ def test_duplicate_write() -> None:
     assert kinds(rows="anna-1 anna-1", counter=2) == ["present 2 times"]
 
 
-@pytest.mark.parametrize("repeated", [visit(2, DURING), saved(DURING), refused(504, DURING)])
+@pytest.mark.parametrize("repeated", [visit(2, DURING), refused(504, DURING)])
 def test_no_fault_excuses_a_duplicate(repeated: Visit) -> None:
     assert kinds(repeated, rows="anna-1 anna-2 anna-2", counter=3) == ["present 2 times"]
 
 
-def test_saved_without_its_page() -> None:
-    assert kinds(saved(DURING), read(2, AFTER, session=1), rows="anna-1 anna-2", counter=2) == []
-    assert kinds(saved(DURING)) == ["lost without a failure"]
-    assert kinds(saved(AFTER), rows="anna-1 anna-2", counter=2) == ["502 without a fault"]
-    assert kinds(replace(saved(DURING), kind="")) == ["unexpected 502"]
-
-
-def test_only_our_502_means_saved() -> None:
-    assert outcome_of(Reply(502, [], b'{"status": 502, "title": "Saved"}')) is Outcome.SAVED
+def test_a_502_has_an_unknown_outcome() -> None:
     assert outcome_of(Reply(502, [], b"Bad Gateway")) is Outcome.UNKNOWN
     assert kinds(refused(502, DURING)) == ["unexpected 502"]
 
