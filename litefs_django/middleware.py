@@ -1,4 +1,4 @@
-"""Middleware that forwards writes to the primary, so that any node can serve any request.
+"""Middleware that forwards requests to the primary, so that any node can serve any request.
 
 Put it first in MIDDLEWARE (only monitoring tools may precede it):
 

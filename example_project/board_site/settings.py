@@ -13,7 +13,7 @@ environment variables:
     ALLOWED_HOSTS       host names of the site, separated by commas
 
 Optional everywhere: DATABASE_NAME (default: db.sqlite3), and LITEFS_FORWARDING_TIMEOUT, the time in seconds that a
-write waits for a primary (default: 20).
+request waits for a primary (default: 20).
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ INSTALLED_APPS = [
 ]
 
 MIDDLEWARE = [
-    # First, because it forwards requests that write to the primary.
+    # First, because it forwards requests to the primary.
     "litefs_django.middleware.LiteFSMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",

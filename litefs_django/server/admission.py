@@ -8,7 +8,7 @@ A `Ticket` stands for one request. The worker moves it through these states with
     open()      open       The worker receives the body.
     enqueue()   waiting    The gate then either starts the request, or refuses it.
                 running    The site's code runs. The worker calls respond() when the response begins.
-    parked()    parked     The request waits for a primary, and counts against no limit. It then runs again.
+    parked()    parked     The request waits for a primary or its response, and counts against no limit meanwhile.
     leave()     sending    The request only waits for the visitor, or for events. A request may skip this state.
     close()     closed     This may follow any state.
 

@@ -57,7 +57,7 @@ def _update(cluster: Cluster, console: Console, machine: Machine) -> None:
             machine.change("turn_visitors_away")
             _wait_for_visitors(cluster, machine, are_wanted=False)
     with console.step(f"Updating {machine.name}"):
-        if machine is cluster.primary:  # an update of Caddy restarts it, which would cut forwarded writes
+        if machine is cluster.primary:  # an update of Caddy restarts it, which would cut forwarded requests
             with suppress(DeployError):  # without a successor, or if the handover fails, update the primary itself
                 cluster.successor(node for node in cluster.running if node is not machine).manage("litefs_promote")
         machine.change("upgrade")

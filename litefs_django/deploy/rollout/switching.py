@@ -24,7 +24,7 @@ _MEMBER_TIMEOUT = 120.0
 
 
 def can_forward_page(cluster: Cluster, release: Release) -> bool:
-    """True if replicas can forward the page to the primary. If not, a page that writes fails there in any release."""
+    """True if replicas can forward the page to the primary. If not, it can fail there in any release."""
     primary = cluster.primary
     if primary is None or len(cluster.data_nodes) == 1 or not primary.facts.serving:
         return False
@@ -208,10 +208,10 @@ class Switch:
                 raise self._as_failure(machine, "does not start")
 
         self._cluster.each(await_start, machines, may_die=True)
-        # Only now: a page that writes needs the primary's server, too.
+        # Only now: a replica forwards the page to the primary's server.
         ready = (*self._cluster.members, *self.release.readers)
         servers = [machine for machine in machines if not machine.is_witness and machine.name in ready]
-        # The primary first: the first request may write for longer than a replica waits, as for Wagtail's thumbnails.
+        # The primary first: the first request may take long, as for Wagtail's thumbnails.
         for group in primary_and_replicas(self._cluster, servers):
             self._cluster.each(self._check_page, group, may_die=True)
 
