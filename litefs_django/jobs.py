@@ -24,7 +24,7 @@ _WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "loggin
 _INTERVAL = 0.1  # seconds between two checks of the role
 _LONGEST_BLOCKAGE = 1.0  # seconds for which the loading of the site may wait for a job
 # Set in a server that runs beside the node's real one: the reader of a hold, and the trial of a release.
-_OTHER_SERVERS = ("LITEFS_COPY_PATH", "LITEFS_TRIAL")
+_OTHER_SERVERS = ("LITEFS_COPY_PATH", conf.TRIAL)
 
 _loader: threading.Thread | None = None  # until Django has loaded the apps
 _older = WeakSet[threading.Thread]()  # the threads that the site has not started

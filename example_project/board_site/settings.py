@@ -28,13 +28,16 @@ DEBUG = os.environ.get("DEBUG") == "1"
 SECRET_KEY = "not a secret: for development on one machine" if DEBUG else os.environ["SECRET_KEY"]
 ALLOWED_HOSTS = os.environ.get("ALLOWED_HOSTS", "localhost,127.0.0.1").split(",")
 
+# Each node shows the list of messages from its own copy. The primary runs all other views.
+READS = ["/"]
 # Without DEBUG, a missing variable is an error. Otherwise a node might serve an empty plain database.
-LITEFS: dict[str, object] = {"ENABLED": False}
+LITEFS: dict[str, object] = {"ENABLED": False, "READS": READS}
 if not DEBUG:
     LITEFS = {
         "NODE": os.environ["NODE"],
         "NODES": json.loads(os.environ["LITEFS_NODES"]),
         "LEADER_ELECTION": "raft",
+        "READS": READS,
         "SECRET": os.environ["LITEFS_SECRET"],
         "MOUNT_PATH": os.environ.get("LITEFS_MOUNT_PATH", "/litefs"),
         "DATA_PATH": os.environ.get("LITEFS_DATA_PATH", "/var/lib/litefs"),

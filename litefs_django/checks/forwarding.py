@@ -68,7 +68,7 @@ def check_missing_middleware(configured: LiteFSSettings) -> Iterator[CheckMessag
     """Warn about a cluster without LiteFSMiddleware (W031)."""
     if conf.database_files() and MIDDLEWARE not in settings.MIDDLEWARE:
         yield Warning(
-            f"MIDDLEWARE: {MIDDLEWARE!r} is missing, so requests that write fail on replicas with NotPrimaryError.",
+            f"MIDDLEWARE: {MIDDLEWARE!r} is missing, so replicas run each view, and fail at its first write.",
             hint="Put it first.",
             id="litefs_django.W031",
         )

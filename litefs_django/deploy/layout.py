@@ -14,7 +14,6 @@ RESULT = "litefs_deploy result: "  # begins the line with the result of a task; 
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
 REHEARSAL = "LITEFS_REHEARSAL"  # set for the site's code in the checks and the rehearsal
-TRIAL = "LITEFS_TRIAL"  # set for a server that no visitor reaches
 MACHINE_FORMAT = 12  # the version of the files on a machine (DESIGN.md)
 OLDEST_MACHINE_FORMAT = 12  # whose nodes can run beside those of this version
 HOST_SUFFIX = ".litefs.internal"

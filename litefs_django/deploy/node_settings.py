@@ -66,9 +66,6 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
         "RUN_PATH": f"{layout.RUN}/litefs",
         "ALERTS": _alerts(litefs.get("ALERTS") or {}),
     }
-    if layout.TRIAL in os.environ:
-        # A replica must try its own copy of the release. The primary still runs the old one.
-        litefs["READS"] = ["*"]
     # A machine that has missed a deploy must not become the primary. templates/start sets the variable.
     own = litefs.get("LITEFS_YML", {})
     lease = {**own.get("lease", {}), "candidate": "LITEFS_OUTDATED" not in os.environ}

@@ -122,7 +122,7 @@ def _read_databases(
             elif name in aliases:
                 reason = f'is also the file of DATABASES["{aliases[name]}"]'
                 hint = (
-                    f'For a read replica, remove DATABASES["{alias}"] and its router: each node reads its own copy. '
+                    f'For a read replica, remove DATABASES["{alias}"] and its router, and set LITEFS["READS"]. '
                     "For different data, use another file."
                 )
         if reason:

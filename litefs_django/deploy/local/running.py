@@ -156,7 +156,7 @@ class Roles:
         if not self._has_majority:
             return "Writes fail until two nodes run again."
         if self._primary is None:
-            return "There is no primary. Reads continue, and writes wait while the nodes elect one."
+            return "There is no primary. Requests wait while the nodes elect one."
         text = f"{self._primary} is the primary now, after {time.monotonic() - self._last_seen:.1f} s. Writes continue."
         if self._has_workers and len(running) < len(NAMES):
             text += " The workers start after a delay, so that they do not run on two nodes at once."

@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 from django.conf import settings
 from django.urls import Resolver404, resolve
 
+from litefs_django import conf
 from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Get, Response, Visit, fetch, page_problem
@@ -77,7 +78,7 @@ def _start_server(release: Path, socket_path: Path, variables: Mapping[str, str]
         options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
         return subprocess.Popen(
             [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
-            env={**os.environ, **variables, layout.TRIAL: "1"},
+            env={**os.environ, **variables, conf.TRIAL: "1"},
             stdout=sys.stderr,
             pass_fds=[listener.fileno()],
         )

@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from litefs_django import conf
 from litefs_django._litefs.config.plain_values import find_texts
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
@@ -173,7 +174,7 @@ class Loader:
 
     def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:
         """Return the result of the task `visit_locally`, with the databases in this directory."""
-        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", layout.TRIAL: "1"})
+        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", conf.TRIAL: "1"})
         return loader._run(self._isolation(), _VISIT_SETTINGS, ["litefs_deploy", "--task=visit_locally"], arguments)
 
     def _isolation(self) -> Isolation:
