@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakSet
 
@@ -20,7 +20,8 @@ from django.db.backends.signals import connection_created
 
 from litefs_django import conf, node
 
-_WITHOUT_JOBS = ("asgiref.", "concurrent.", "django.", "litefs_django.", "logging.")  # these only work for others
+_SERVICES = ("asgiref.", "django.", "litefs_django.", "logging.")  # their threads work for the whole process
+_THREAD_STARTS = frozenset({"_thread.start_new_thread", "_thread.start_joinable_thread"})  # audit events
 _INTERVAL = 0.1  # seconds between two checks of the role
 _LONGEST_BLOCKAGE = 1.0  # seconds for which the loading of the site may wait for a job
 # Set in a server that runs beside the node's real one: the reader of a hold, and the trial of a release.
@@ -56,6 +57,23 @@ def note_threads() -> None:
     # A server may load the middleware in a thread of its own.
     _older.add(threading.current_thread())
     _jobs.update(filter(_is_new_job, threading.enumerate()))
+    if _jobs:
+        _watch_new_threads()
+
+
+@cache
+def _watch_new_threads() -> None:
+    """Take each thread that a job starts for a job, too: a scheduler runs its functions in a pool of threads."""
+
+    def note_start(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _THREAD_STARTS and threading.current_thread() in _jobs:
+            # The function is a method of the Thread.
+            thread = getattr(arguments[0], "__self__", None)
+            if isinstance(thread, threading.Thread) and not _name_of(thread).startswith(_SERVICES):
+                _jobs.add(thread)
+
+    # Python records no parent of a thread. The hook cannot be removed, so only sites with jobs get it.
+    sys.addaudithook(note_start)
 
 
 def _is_new_job(thread: threading.Thread) -> bool:
@@ -64,6 +82,12 @@ def _is_new_job(thread: threading.Thread) -> bool:
 
 def job_of(thread: threading.Thread) -> str:
     """Return the dotted name of the site's function that the thread runs, or ""."""
+    name = _name_of(thread)
+    # A pool that exists this early may also serve views.
+    return "" if name.startswith((*_SERVICES, "concurrent.")) else name
+
+
+def _name_of(thread: threading.Thread) -> str:
     function = thread.function if isinstance(thread, threading.Timer) else getattr(thread, "_target", None)
     if function is None and type(thread).__module__ != "threading":
         function = type(thread)
@@ -71,8 +95,7 @@ def job_of(thread: threading.Thread) -> str:
         function = function.func
     if function is None:
         return ""
-    name = f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', thread.name)}"
-    return "" if name.startswith(_WITHOUT_JOBS) else name
+    return f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', thread.name)}"
 
 
 def _add_wrapper(connection: Any, **kwargs: Any) -> None:

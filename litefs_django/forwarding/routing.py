@@ -30,7 +30,11 @@ READS = "litefs_reads"
 _SERVES_UPLOADS = "litefs_serves_uploads"
 
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
-_CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")
+_CREDENTIALS = re.compile(
+    r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)"
+    # A proxy or the server has logged the visitor in.
+    r"|(?:HTTP_)?(?:X_)?(?:REMOTE|FORWARDED)_(?:USER|EMAIL)"
+)
 
 # Marks that any view has. The middleware resolves URLs only if there are some.
 _in_use: set[str] = set()

@@ -5,13 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
-from tests.support.machine import suspend
+from tests.support.local_server import LocalServer
+from tests.support.machine import free_ports, suspend
 from tests.support.node import Node
 from tests.support.processes import is_alive
 from tests.support.traffic import Traffic
@@ -84,15 +89,14 @@ def test_visitors(site: Cluster, proxies: list[Proxy]) -> None:
 
 @pytest.mark.exhaustive
 def test_litefs_hangs(site: Cluster, proxies: list[Proxy]) -> None:
-    """HAProxy and Caddy stop using the node. nginx repeats the reads on other nodes after `proxy_read_timeout`.
+    """HAProxy and Caddy stop using the node.
 
     They use it again once litefs_run has restarted LiteFS.
     """
-    haproxy, nginx, caddy = proxies
+    haproxy, _, caddy = proxies
     node = site.replica
     litefs = node.litefs_process()
     suspend(litefs.pid)
-    assert node.name not in [nginx.fetch("GET", "/has/?name=x").json["node"] for _ in site.nodes]
     node.wait_for(lambda: not haproxy.uses(node), "HAProxy uses other nodes")
     node.wait_for(lambda: not caddy.uses(node), "Caddy uses other nodes")
     node.wait_for(lambda: not is_alive(litefs), "litefs_run has ended LiteFS")
@@ -128,3 +132,26 @@ def test_public_pages_without_a_majority(make_cluster: MakeCluster, tmp_path: Pa
 
 def shows_page(proxy: Proxy) -> bool:
     return proxy.fetch("GET", "/has/?name=x").status == 200
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_only_failed_connections_are_repeated(program: str, tmp_path: Path) -> None:
+    """A GET that has arrived may have charged a card. The first node is down."""
+    arrived = []
+
+    class Server(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if self.path == "/unanswered/":
+                arrived.append(self.path)
+            else:
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + self.rfile.read(int(self.headers["Content-Length"] or 0)))
+
+        do_POST = do_GET  # noqa: N815
+
+    with LocalServer(Server) as second, LocalServer(Server) as third:
+        ports = [*free_ports(1), urlsplit(second.url).port, urlsplit(third.url).port]
+        nodes: Any = [SimpleNamespace(address="127.0.0.1", port=port) for port in ports]
+        with Proxy(program, nodes, tmp_path) as proxy:
+            assert [proxy.fetch("POST", "/", b"form").body for _ in range(6)] == [b"form"] * 6
+            assert {proxy.fetch("GET", "/unanswered/").status for _ in range(3)} <= {502, 504}
+    assert len(arrived) == 3
