@@ -1,31 +1,14 @@
 from __future__ import annotations
 
-import os
-from typing import Any
-
 from django.contrib import admin
-from django.http import HttpRequest
-from django.urls import ResolverMatch, URLResolver, path
+from django.urls import URLResolver, path
 from django.urls.resolvers import RoutePattern
 
 from litefs_django.files.views import serve
-from litefs_django.forwarding import writing_views
 from tests.support.project import cache_views, views, visits
 from tests.support.project.models import Tag
 
 admin.site.register(Tag)
-
-
-def _record(
-    request: HttpRequest, match: ResolverMatch, *, has_written: bool, record: Any = writing_views.record
-) -> None:
-    """Remember only one view. Tests of the others share their servers, and each expects its view to begin there."""
-    if match.route == "mail/":
-        record(request, match, has_written=has_written)
-
-
-if "LITEFS_TEST_SETTINGS" in os.environ:  # in a server, not in the process of the tests
-    writing_views.record = _record
 
 urlpatterns = [
     *visits.urlpatterns,
