@@ -126,6 +126,6 @@ async def test_a_burst_leaves_few_connections_open(monkeypatch: pytest.MonkeyPat
             await forwarding
         (key,) = pool._idle
         kept = len(pool._idle[key])
-        pool.close_older(key, 0)
+        pool._close_older(key, 0)
         assert kept == 2
         assert [await reader.read() for _, reader, _ in requests] == [b""] * 3

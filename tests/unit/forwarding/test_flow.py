@@ -10,23 +10,17 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from django.contrib.sessions.backends.db import SessionStore
 from django.db import OperationalError
-from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
-from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 
-from litefs_django import conf, node
+from litefs_django import conf
 from litefs_django.db import current_request
-from litefs_django.db.current_request import StopReason
-from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import flow, log, receivers, receiving, signing, waiting
+from litefs_django.forwarding import log, receiving, signing, waiting
 from litefs_django.forwarding.blocking_steps import (
     Forward,
     ReadBody,
     ReadMount,
-    RunInThread,
     RunSync,
     RunView,
     Sleep,
@@ -34,9 +28,8 @@ from litefs_django.forwarding.blocking_steps import (
     Steps,
 )
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
-from litefs_django.forwarding.transport import ConnectionLost, NotSent, PrimaryResponse, close_resources
+from litefs_django.forwarding.transport import NotSent, PrimaryResponse
 from tests.support.machine import SECRET
 
 NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
@@ -92,17 +85,11 @@ def refuse(steps: Steps[HttpResponseBase], sent: Forward, status: int = 503) -> 
         return end.value
 
 
-def timed_out() -> ConnectionLost:
-    error = ConnectionLost("timed out")
-    error.__cause__ = TimeoutError()
-    return error
-
-
 def stopped_view() -> BaseException:
     """Return the exception of a view that cannot write on this node."""
     request = current_request.get()
     assert request is not None
-    return request.stop(OperationalError(), StopReason.NODE)
+    return request.stop(OperationalError())
 
 
 def unreachable(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
@@ -121,17 +108,17 @@ def unreachable(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
 
 
 def test_timeout_excludes_time_in_view(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """The view runs for longer than FORWARDING_TIMEOUT before the node refuses its write."""
+    """The view of a page runs for longer than FORWARDING_TIMEOUT before its node stops it."""
     settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 0.05}
-    steps = begin()
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
     sent = forward(steps)
     time.sleep(0.1)
-    assert isinstance(refuse(steps, sent), Sleep)
+    assert isinstance(refuse(steps, sent, receiving.STOPPED_STATUS), Sleep)
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(("timeout", "attempts"), [(20, 3), (100, 4)])
-def test_a_slow_view_that_is_always_refused_ends(
+@pytest.mark.parametrize(("timeout", "attempts"), [(20, 1), (100, 4)])
+def test_a_request_that_is_always_refused_slowly_ends(
     monkeypatch: pytest.MonkeyPatch, settings: Any, timeout: int, attempts: int
 ) -> None:
     settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": timeout}
@@ -189,122 +176,15 @@ def test_second_signature_outlasts_the_queue(
     assert [hop.is_valid_at(hop.issued + 33) for hop in hops] == [False, True]
 
 
-@pytest.fixture
-def _lacks_clients_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    def is_behind(cookie: PositionCookie) -> Steps[bool]:
-        return False
-        yield
-
-    monkeypatch.setattr(PositionCookie, "catch_up", is_behind)
-
-
-def time_out(steps: Steps[HttpResponseBase]) -> Step:
-    """Let the primary stay silent, together with its LiteFS. Return the next step."""
-    assert isinstance(steps.throw(timed_out()), RunInThread)
-    return steps.send(False)
-
-
-def log_out(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
-    """Let the running view delete the session's cookie. Return the response that the client gets."""
-    response = HttpResponse()
-    response.delete_cookie("sessionid")
-    with pytest.raises(StopIteration) as end:
-        advance(steps, response)
-    sent: HttpResponseBase = end.value.value
-    return sent
-
-
-@pytest.mark.usefixtures("_lacks_clients_write")
-def test_no_hook_runs_if_the_primary_may_have_run_it() -> None:
-    steps = handle(RequestFactory().get("/"), holds_thread=True)
-    forward(steps)
-    assert isinstance(time_out(steps), RunView)
-    run_once(lambda: pytest.fail("The hook has run."))()
-    assert log_out(steps).status_code == 504
-
-
-@pytest.mark.usefixtures("_lacks_clients_write")
-def test_a_response_stays_stale_after_a_commit_to_another_database() -> None:
-    steps = handle(RequestFactory().get("/"), holds_thread=True)
-    forward(steps)
-    assert isinstance(steps.throw(NotSent("Connection refused")), RunView)
-    current_request.record_commit_elsewhere()
-    assert not log_out(steps).cookies
-
-
-@pytest.mark.usefixtures("_lacks_clients_write")
-def test_no_receiver_writes_if_the_primary_may_have_run_it() -> None:
-    steps = handle(RequestFactory().get("/"), holds_thread=True)
-    forward(steps)
-    assert isinstance(time_out(steps), RunView)
-    close_resources(log_out(steps))
-    hook = Mock()
-    with receivers._guard_finish(hook, {}):
-        run_once(hook)()
-    receivers._forget_last_response()
-    assert not hook.called
-
-
-@pytest.mark.usefixtures("_lacks_clients_write")
-def test_a_stale_response_keeps_the_clients_position(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another request has changed a shared file meanwhile."""
-    monkeypatch.setattr(PositionCookie, "_changed_directories", lambda cookie: ["files"])
-    steps = handle(RequestFactory().get("/"), holds_thread=True)
-    forward(steps)
-    assert isinstance(steps.throw(NotSent("Connection refused")), RunView)
-    assert not log_out(steps).cookies
-
-
-def test_a_replica_leaves_the_hooks_after_a_change_of_the_session_to_the_primary() -> None:
-    """The hook mails the code that the view has put there. Only the primary's code is saved."""
-    request = RequestFactory().get("/")
-    steps = handle(request, holds_thread=True)
-    assert isinstance(advance(steps), RunView)
-    request.session = SessionStore()
-    request.session["code"] = "1234"
-    hook = Mock()
-    run_once(hook)()
-    assert not hook.called
-    primary = conf.get_settings().cluster.get("web2")
-    assert isinstance(steps.send(HttpResponse()), RunSync)
-    assert isinstance(advance(steps), ReadMount)
-    assert isinstance(advance(steps, primary), ReadMount)
-    assert isinstance(advance(steps, primary), Forward)
-    steps.close()
-
-
-@pytest.mark.parametrize(("engine", "is_deleted"), [("db", False), ("signed_cookies", True)])
-def test_a_lagging_replica_keeps_the_session_of_a_client_without_a_position(
-    settings: Any, monkeypatch: pytest.MonkeyPatch, engine: str, is_deleted: bool
-) -> None:
-    settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
-    monkeypatch.setattr(node, "waiting_since", lambda: time.monotonic() - 0.5)
-    steps = handle(RequestFactory().get("/"), holds_thread=True)
-    assert isinstance(advance(steps), ReadMount)
-    assert isinstance(advance(steps, False), RunView)
-    assert ("sessionid" in log_out(steps).cookies) == is_deleted
-
-
-@pytest.mark.usefixtures("_lacks_clients_write")
-def test_view_runs_with_a_body_that_was_sent() -> None:
-    """The primary was sent a large body to read the browser's writes, and did not respond."""
-    steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
-    sent = forward(steps)
-    assert sum(map(len, sent.outgoing.body.chunks())) == 3_000_000
-    view = time_out(steps)
-    assert isinstance(view, RunView)
-    assert len(view.request.read()) == 3_000_000
-    steps.close()
-
-
 def test_body_that_a_restarted_view_has_read_is_forwarded() -> None:
-    """web2 has refused a large upload. This node becomes the primary, and loses the role while the view runs."""
-    steps = handle(RequestFactory().generic("POST", "/", bytes(3_000_000)), holds_thread=True)
+    """web2 has refused a page with a large body. This node becomes the primary, and loses the role in the view."""
+    steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
     assert isinstance(refuse(steps, forward(steps)), Sleep)
     view = find_primary(steps, "web1")
     assert isinstance(view, RunView)
     assert len(view.request.read()) == 3_000_000
     assert isinstance(steps.throw(stopped_view()), RunSync)
+    assert isinstance(advance(steps), Sleep)
     assert sum(map(len, forward(steps).outgoing.body.chunks())) == 3_000_000
     steps.close()
 
@@ -316,9 +196,6 @@ def test_large_upload_to_the_primary_is_received_first() -> None:
     view = find_primary(steps, "web1")
     assert isinstance(view, RunView)
     assert len(view.request.read()) == 3_000_000
-    # If the node then loses the role, the request is forwarded.
-    assert isinstance(steps.throw(stopped_view()), RunSync)
-    assert isinstance(advance(steps), ReadMount)
     steps.close()
 
 
@@ -335,24 +212,6 @@ def test_upload_limit(settings: Any, size: int, status: int | None) -> None:
         assert end.value.value.status_code == status
 
 
-def test_writes_without_a_view_are_logged_once(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A middleware writes for each path that a crawler tries."""
-    monkeypatch.setattr(flow, "_logged_views", set())
-    caplog.set_level("INFO", "litefs_django.forwarding")
-    for path in ("/first", "/second"):
-        steps = handle(RequestFactory().get(path), holds_thread=True)
-        assert isinstance(advance(steps), RunView)
-        request = current_request.get()
-        assert request is not None
-        assert isinstance(steps.throw(request.stop(NotPrimaryError(), StopReason.NODE)), RunSync)
-        forward(steps)
-        steps.close()
-    (message,) = caplog.messages
-    assert message.startswith("/first wrote to the database in a GET request")
-
-
 def test_full_run_path_is_logged_once(
     settings: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -365,8 +224,8 @@ def test_full_run_path_is_logged_once(
     monkeypatch.setattr(log, "_last_logged", {})
     requests = []
     for _ in range(2):
-        steps = handle(RequestFactory().generic("POST", "/"), holds_thread=True)
-        requests.append(RequestFactory().generic("POST", "/", headers=dict(forward(steps).outgoing.headers)))
+        steps = handle(RequestFactory().generic("POST", "/", b"x"), holds_thread=True)
+        requests.append(RequestFactory().generic("POST", "/", b"x", headers=dict(forward(steps).outgoing.headers)))
         steps.close()
     settings.LITEFS = {**settings.LITEFS, "NODE": "web2"}
     for request in requests:
@@ -387,8 +246,7 @@ def test_log_unreachable_nodes(settings: Any, caplog: pytest.LogCaptureFixture) 
 def test_fixed_primary_is_tried_while_litefs_is_disconnected() -> None:
     steps = begin()
     assert isinstance(next(steps), ReadMount)
-    assert isinstance(advance(steps), ReadMount)
-    sent = steps.send(None)
+    sent = advance(steps)
     assert isinstance(sent, Forward)
     assert sent.outgoing.url == "http://web2:8000"
     steps.close()
@@ -402,7 +260,7 @@ def test_slow_view_on_the_primary_does_not_block_other_requests(settings: Any, m
     forward(slow)
     assert isinstance(slow.throw(NotSent("Connection refused")), Sleep)
     assert isinstance(slow.send(None), ReadMount)
-    sent = slow.send(conf.get_settings().cluster.get("web2"))
+    sent = advance(slow, conf.get_settings().cluster.get("web2"))
     assert isinstance(sent, Forward)
     sent.outgoing.on_connected()
     forward(other)

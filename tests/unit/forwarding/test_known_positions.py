@@ -63,5 +63,5 @@ def test_position_of_a_response_is_not_read(
         if has_failed_over:
             NodeFileLeaseWriter(tmp_path).set_history(2)
         state = Mock(written={"default"}, reads={}, commits={"default": Mock(find_newest_txid=lambda: 7)})
-        run_steps(cookie.update(HttpResponse(), state), Mock())
+        run_steps(cookie.update(HttpResponse(), state, covers_reads=True), Mock())
         assert is_behind(7) is position.called is has_failed_over

@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from litefs_django.forwarding import slow_responses
-from litefs_django.forwarding.slow_responses import LONGEST_WAIT, Extension
+from litefs_django.forwarding.slow_responses import Extension
 
 
-def test_a_request_near_its_limit_does_not_hide_a_longer_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_timeout_does_not_hide_a_longer_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(Extension, "last_deadline", -inf)
     monkeypatch.setattr(slow_responses, "_get_probe", lambda url: SimpleNamespace(answered_at=now))
 
-    for began in (now, now - LONGEST_WAIT + 10):
-        assert Extension("http://127.0.0.1", None, 40, began)(left=0) > 0
+    for timeout in (40, 20):
+        assert Extension("http://127.0.0.1", None, timeout)(left=0) > 0
 
     assert Extension.last_deadline == now + 40

@@ -1,119 +1,119 @@
-"""Receivers of request_started and request_finished, with simulated commits. With a cluster: test_request_cycle.py."""
+"""The site's receivers of request_started and request_finished. With a cluster: test_request_cycle.py."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
-from django.db import OperationalError
 from django.dispatch import Signal
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
-from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 
-from litefs_django.db import current_request
-from litefs_django.db.current_request import RequestState, StopReason
+from litefs_django import conf, node
+from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import receivers
-from litefs_django.forwarding.transport import close_resources
+from tests.unit.forwarding.nodes import TIMEOUT, Site, answers, cannot_write, is_down
 
 
 class Server:
-    """Has its own signals."""
+    """Has its own signals, and the site's receivers that record each of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, site: Site) -> None:
         self.started = Signal()
         self.finished = Signal()
+        self.events: list[str] = []
+        self._site = site
+        self.started.connect(partial(self.record, "started"), weak=False)
+        self.finished.connect(partial(self.record, "finished"), weak=False)
 
-    def start(self) -> HttpRequest:
-        request = RequestFactory().get("/")
+    def record(self, event: str, **arguments: Any) -> None:
+        self.events.append(event)
+
+    def serve(self, url: str = "/") -> int:
+        request = RequestFactory().get(url)
         self.started.send(None, environ=request.environ)
-        return request
-
-    def run_here(self, request: HttpRequest) -> None:
-        with RequestState(request).as_current() as state:
-            for name in receivers.have_written(request):
-                state.side_effects.add(name)
-            state.side_effects.begin_attempt()
-            receivers.run_postponed(request, state)
-
-    def forward(self, request: HttpRequest) -> None:
-        response = HttpResponse()
-        receivers.watch(response, request, may_write=False)
-        close_resources(response)
+        response = self._site.handle(request)
         self.finished.send(None)
+        return response.status_code
 
 
 @pytest.fixture
-def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    server = Server()
+def server(site: Site, monkeypatch: pytest.MonkeyPatch) -> Server:
+    server = Server(site)
     monkeypatch.setattr(receivers, "request_started", server.started)
     monkeypatch.setattr(receivers, "request_finished", server.finished)
-    monkeypatch.setattr(receivers, "_writing", set())
     receivers.track()
-    yield server
-    receivers._forget_last_response()
+    return server
 
 
-def write(rows: list[str], row: str, **arguments: Any) -> None:
-    current_request.raise_if_stopped(before_write=True)
-    state = current_request.get()
-    assert state is not None
-    state.has_written = True
-    rows.append(row)
+def write(**arguments: Any) -> None:
+    cannot_write(HttpRequest())
 
 
-def test_receivers_with_the_same_name(site: Server) -> None:
-    rows: list[str] = []
-    for row in "ab":
-        site.started.connect(partial(write, rows, row), weak=False)
-    for _ in range(2):
-        site.run_here(site.start())
-    assert rows == ["a", "b", "a", "b"]
+def test_they_run_only_where_the_view_runs(site: Site, server: Server) -> None:
+    def view(request: HttpRequest) -> HttpResponse:
+        server.record(f"view on {conf.get_settings().cluster.this_name}")
+        return HttpResponse()
+
+    async def arecord(**arguments: Any) -> None:
+        server.record("async")
+
+    site.view = view
+    server.started.connect(arecord)
+    server.serve()
+    assert server.events == ["view on web2"]
+    site.script = [("web1", answers)]
+    server.serve()
+    assert server.events[1:] == ["started", "async", "view on web1", "finished"]
 
 
-def test_only_the_node_of_the_view_runs_hooks(site: Server) -> None:
-    hook = Mock()
-    for signal in (site.started, site.finished):
-        signal.connect(lambda **arguments: run_once(hook)(), weak=False)
-    site.forward(site.start())
-    assert not hook.called
-    site.run_here(site.start())
-    site.finished.send(None)
-    assert hook.call_count == 2
+def test_they_skip_health_checks(server: Server) -> None:
+    server.serve("/litefs/liveness")
+    assert server.events == []
 
 
-def test_a_forwarded_request_does_not_affect_the_next_one(site: Server) -> None:
-    rows: list[str] = []
-    site.finished.connect(partial(write, rows, "ended"), weak=False)
-    site.forward(site.start())
-    site.start()
-    site.finished.send(None)
-    assert rows == ["ended"]
+def test_djangos_own_receivers_always_run(server: Server) -> None:
+    def close_connections(**arguments: Any) -> None:
+        server.record("Django")
+
+    close_connections.__module__ = "django.db"
+    server.started.connect(close_connections)
+    server.finished.connect(close_connections)
+    server.serve()
+    assert server.events == ["Django", "Django"]
 
 
-def test_a_receiver_that_needs_a_postponed_one(site: Server) -> None:
-    rows: list[str] = []
-    site.started.connect(partial(write, rows, "begun"), weak=False)
-    site.finished.connect(lambda **arguments: rows.pop(), weak=False)
-    for _ in range(2):
-        site.forward(site.start())
-    site.start()
-    with pytest.raises(IndexError):
-        site.finished.send(None)
+def test_signals_without_the_middleware_are_not_affected(server: Server) -> None:
+    """They come after a forwarded request, and from a test client in a view."""
+    server.serve()
+    server.started.send(None)
+    server.finished.send(None)
+    with RequestState(HttpRequest()).as_current():
+        server.started.send(None, environ={"PATH_INFO": "/"})
+    assert server.events == ["started", "finished", "started"]
 
 
-def test_a_receiver_that_is_stopped_after_a_commit(site: Server, caplog: pytest.LogCaptureFixture) -> None:
-    """It cannot run again."""
+def test_a_write_at_the_start_sends_a_view_in_reads_to_the_primary(site: Site, server: Server) -> None:
+    site.configure(READS=["*"])
+    server.started.connect(write)
+    assert (server.serve(), site.ran_on, server.events) == (200, ["web2"], ["started"])
 
-    def write_twice(**arguments: Any) -> None:
-        state = current_request.get()
-        assert state is not None
-        state.has_written = True
-        raise state.stop(OperationalError("This is a replica."), StopReason.NODE)
 
-    site.started.connect(write_twice)
-    site.run_here(site.start())
-    assert "Dropped a later write of" in caplog.text
+def test_a_write_at_the_start_is_skipped_in_an_outage(
+    site: Site, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node, "seconds_without_primary", lambda: TIMEOUT)
+    site.script = [(None, is_down)]
+    server.started.connect(write)
+    assert (server.serve(), site.ran_on, server.events) == (200, ["web1"], ["started", "finished"])
+
+
+def test_a_write_at_the_end_is_logged_on_a_replica(
+    site: Site, server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    site.configure(READS=["*"])
+    server.finished.connect(write)
+    server.finished.connect(partial(server.record, "later"), weak=False)
+    assert (server.serve(), server.events) == (200, ["started", "finished", "later"])
+    assert caplog.messages == ['write cannot write in request_finished on a replica. Shorten LITEFS["READS"].']

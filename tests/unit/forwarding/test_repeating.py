@@ -1,272 +1,306 @@
-"""What the sender does after a primary has not answered. With real nodes: tests/cluster/forwarding."""
+"""A write starts at most once, and a page at most twice. With real nodes: tests/cluster/forwarding."""
 
 from __future__ import annotations
 
 import socket
-import time
-from collections.abc import Callable, Iterator
 from contextlib import closing
-from itertools import pairwise
+from itertools import product
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
-from django.core.handlers.base import BaseHandler
+from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
-from django.http.response import HttpResponseBase
-from django.test import RequestFactory, override_settings
-from django.urls import path
-from django.utils.deprecation import MiddlewareMixin
+from django.test import RequestFactory
 
-from litefs_django import conf, node
-from litefs_django._litefs import overload
+from litefs_django import node
+from litefs_django._litefs import overload, unfinished_requests
+from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.unfinished_requests import Gate, Kind
 from litefs_django.db import current_request
-from litefs_django.db.current_request import RequestState
-from litefs_django.decorators import never_repeat
-from litefs_django.exceptions import ForwardRequest
-from litefs_django.forwarding import envelope, repeating, sending, signing
-from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunInThread, RunSync, Sleep
+from litefs_django.db.backends.sqlite3.error_handling import DiskFull, StandbyMissing, raise_for_request
+from litefs_django.decorators import never_repeat, runs_on_primary
+from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.forwarding import error_pages, sending
+from litefs_django.forwarding.blocking_steps import ReadBody
+from litefs_django.forwarding.error_pages import ErrorPage
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.signing import HOP, OUTCOME, REFUSAL, SignedParts, Signer
-from litefs_django.forwarding.transport import ConnectionLost, NotSent, OutgoingRequest, PrimaryResponse
-from litefs_django.forwarding.view_wrapping import track_views
-from tests.support.machine import SECRET
+from litefs_django.forwarding.transport import PrimaryResponse
+from tests.unit.forwarding.nodes import (
+    TIMEOUT,
+    Answer,
+    Site,
+    View,
+    answers,
+    cannot_write,
+    dies,
+    dies_behind_proxy,
+    hangs,
+    is_down,
+    loses_role,
+    proxy_sends,
+    refuses,
+)
 
-NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
-SIGNER = Signer((SECRET,))
-
-
-def record_marker(request: HttpRequest) -> HttpResponse:
-    state = current_request.get()
-    assert state is not None
-    request.META["saved"].append(state.marker(has_saved_rows=True).is_saved)
-    return HttpResponse()
-
-
-async def arecord_marker(request: HttpRequest) -> HttpResponse:
-    return await sync_to_async(record_marker)(request)
-
-
-class RecordingMiddleware(MiddlewareMixin):
-    def process_view(self, request: HttpRequest, *arguments: Any) -> None:
-        record_marker(request)
-
-    def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        return record_marker(request)
+is_overloaded = proxy_sends(503, (overload.HEADER, "1"))
+BEFORE_VIEW = [is_down, refuses]
+IN_VIEW = [loses_role, dies, dies_behind_proxy]
 
 
-urlpatterns = [path("sync/", record_marker), path("async/", arecord_marker)]
-
-Answer = Callable[[OutgoingRequest], PrimaryResponse]
-
-
-@pytest.fixture(autouse=True)
-def _on_a_replica(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    litefs = {"NODE": "web1", "NODES": NODES, "PRIMARY": "web2", "SECRET": SECRET, "FORWARDING_TIMEOUT": 5}
-    monkeypatch.setattr(repeating, "_old_formats", {})
-    monkeypatch.setattr(sending, "_changed_on_way", set())
-    with override_settings(LITEFS={**litefs, "MOUNT_PATH": "/litefs", "DATA_PATH": "/data"}, ROOT_URLCONF=__name__):
-        yield
+def assert_page(response: Any, page: ErrorPage) -> None:
+    assert (response.status_code, response.has_header("Retry-After")) == (page.status, page.can_retry)
+    assert page.message.replace("'", "&#x27;") in response.getvalue().decode()
 
 
-def responds(status: int, *headers: tuple[str, str]) -> Answer:
-    return lambda outgoing: PrimaryResponse(iter(()), status, "", list(headers))
+@pytest.mark.parametrize("last", ["web1", "web2"], ids=["this node takes over", "another node takes over"])
+@pytest.mark.parametrize(("method", "path", "limit"), [("POST", "/", 1), ("GET", "/pay/", 1), ("GET", "/", 2)])
+def test_starts_of_a_view(site: Site, method: str, path: str, limit: int, last: str) -> None:
+    """Two primaries fail, each in any way. The visitor gets a 200 unless the view has used up its starts."""
+    site.configure(WRITES=["/pay/"])
+    for failures in product([*BEFORE_VIEW, *IN_VIEW], repeat=2):
+        site.script = [("web2", failures[0]), ("web3", failures[1]), (last, answers)]
+        site.ran_on.clear()
+        response = site.fetch(method, path)
+        lost = [failure for failure in failures if failure in IN_VIEW][:limit]
+        assert len(site.ran_on) == min(len(lost) + 1, limit), failures
+        if len(lost) < limit:
+            assert (response.status_code, site.ran_on[-1]) == (200, last), failures
+        elif set(lost) == {loses_role}:
+            assert_page(response, error_pages.INTERRUPTED)
+        else:
+            assert_page(response, error_pages.UNKNOWN)
 
 
-def refuses(status: int, *headers: tuple[str, str]) -> Answer:
-    def answer(outgoing: OutgoingRequest) -> PrimaryResponse:
-        refusal = SIGNER.sign_refusal(dict(outgoing.headers)[HOP])
-        return responds(status, (REFUSAL, refusal), *headers)(outgoing)
+@pytest.mark.parametrize(("method", "ran_on", "status"), [("POST", ["web1"], 500), ("GET", ["web1", "web2"], 200)])
+def test_this_node_loses_its_role_in_the_view(site: Site, method: str, ran_on: list[str], status: int) -> None:
+    def view(request: HttpRequest) -> HttpResponse:
+        site.advance()
+        return cannot_write(request) if site.ran_on == ["web1"] else HttpResponse()
 
-    return answer
-
-
-def breaks(outgoing: OutgoingRequest) -> PrimaryResponse:
-    raise ConnectionLost("reset") from ConnectionResetError()
-
-
-def hangs(outgoing: OutgoingRequest) -> PrimaryResponse:
-    raise ConnectionLost("timed out") from TimeoutError()
-
-
-def is_down(outgoing: OutgoingRequest) -> PrimaryResponse:
-    raise NotSent("refused")
-
-
-answers = responds(200, (OUTCOME, signing.FINAL))
-cannot_tell = responds(504, (OUTCOME, signing.OPEN))
-is_overloaded = responds(503, (overload.HEADER, "1"))
-is_format_7 = refuses(421)
-
-
-class Primaries:
-    """Executes the steps of a request. Each node of the script is the primary in turn, and the last one stays."""
-
-    def __init__(self, script: list[tuple[str, Answer]], *, litefs_survives: bool) -> None:
-        self.deliveries: list[Any] = []
-        self._left = script.copy()
-        self._litefs_survives = litefs_survives
-
-    def execute(self, step: object) -> object:
-        match step:
-            case ReadMount():
-                return conf.get_settings().cluster.get(self._left[0][0])
-            case ReadBody(original):
-                return original.body()
-            case RunSync(function):
-                return function()
-            case RunInThread():
-                return self._litefs_survives
-            case Sleep(seconds):
-                time.sleep(seconds)
-                return None
-            case Forward(outgoing):
-                return self._receive(outgoing)
-        raise AssertionError(step)
-
-    def _receive(self, outgoing: OutgoingRequest) -> PrimaryResponse:
-        headers = dict(outgoing.headers)
-        received = SignedParts(method="POST", target="/", host="", headers=[])
-        self.deliveries.append(envelope.unseal(SIGNER, headers[HOP], headers[envelope.ENVELOPE], received).delivery)
-        _, answer = self._left.pop(0) if len(self._left) > 1 else self._left[0]
-        return answer(outgoing)
-
-
-def post(script: list[tuple[str, Answer]], *, litefs_survives: bool = False) -> tuple[HttpResponseBase, list[str]]:
-    """Return the response, and the kinds of the deliveries."""
-    primaries = Primaries(script, litefs_survives=litefs_survives)
-    steps = handle(RequestFactory().post("/", b"x", "text/plain"), holds_thread=True)
-    try:
-        step = next(steps)
-        while True:
-            try:
-                result = primaries.execute(step)
-            except (ConnectionLost, NotSent) as error:
-                step = steps.throw(error)
-            else:
-                step = steps.send(result)
-    except StopIteration as end:
-        response = end.value
-    # Each further delivery has the id of the last first one.
-    for earlier, later in pairwise(primaries.deliveries):
-        assert later is None or (later.id == earlier.id) == (later.kind != "first")
-    return response, [each.kind if each else "no id" for each in primaries.deliveries]
+    site.script = [("web1", answers), ("web2", answers)]
+    site.view = view
+    assert (site.fetch(method).status_code, site.ran_on) == (status, ran_on)
 
 
 @pytest.mark.parametrize(
-    ("script", "kinds"),
+    ("method", "has_successor", "status"), [("GET", True, 200), ("GET", False, 504), ("POST", True, 504)]
+)
+def test_after_a_timeout_only_a_page_goes_to_a_successor(
+    site: Site, monkeypatch: pytest.MonkeyPatch, method: str, has_successor: bool, status: int
+) -> None:
+    """On a node that is still the primary, the view may still be running."""
+    monkeypatch.setattr(node, "has_successor", lambda name: has_successor)
+    site.script = [("web2", hangs), ("web3" if has_successor else "web2", answers)]
+    assert site.fetch(method).status_code == status
+    assert len(site.ran_on) == (2 if status == 200 else 1)
+
+
+def test_a_page_returns_to_a_silent_node_after_its_health_check(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sending, "has_answered", lambda url, identity, since: site.slept > 1)
+    site.script = [("web2", dies), ("web2", answers)]
+    assert (site.fetch("GET").status_code, len(site.sent)) == (200, 2)
+    assert site.slept > 1
+
+
+@pytest.mark.parametrize(("is_early", "status"), [(True, 200), (False, 504)])
+def test_a_write_goes_on_only_if_the_proxy_has_not_got_its_body(site: Site, is_early: bool, status: int) -> None:
+    site.script = [("web2", proxy_sends(502, is_early=is_early)), ("web3", answers)]
+    assert site.fetch("POST").status_code == status
+    assert site.ran_on == (["web3"] if is_early else [])
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("answer", [answers, proxy_sends(413, is_early=True), is_overloaded])
+def test_the_first_answer_reaches_the_visitor(site: Site, method: str, answer: Answer) -> None:
+    site.script = [("web2", answer)]
+    site.view = lambda request: HttpResponse(status=502)
+    assert isinstance(site.fetch(method), PrimaryResponse)
+    assert len(site.sent) == 1
+
+
+@pytest.mark.parametrize("answer", [is_down, refuses])
+def test_no_page_invites_a_retry_after_a_silence(site: Site, answer: Answer) -> None:
+    site.configure(FORWARDING_TIMEOUT=0.1)
+    site.script = [("web2", dies), ("web3", answer)]
+    assert_page(site.fetch("GET", Cookie="sessionid=a"), error_pages.UNKNOWN)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "sent", "length"),
     [
-        ([("web2", breaks), ("web3", answers)], "first repeat"),
-        ([("web2", hangs), ("web2", hangs), ("web3", answers)], "first question repeat"),
-        ([("web2", responds(502)), ("web3", answers)], "first repeat"),
-        ([("web2", cannot_tell), ("web2", answers)], "first repeat"),
-        ([("web2", breaks), ("web2", is_down), ("web2", answers)], "first question repeat"),
-        ([("web2", hangs), ("web2", answers)], "first question"),
-        ([("web2", breaks), ("web3", breaks), ("web2", answers)], "first repeat question"),
-        ([("web2", breaks), ("web3", cannot_tell), ("web3", answers)], "first repeat question"),
-        ([("web2", breaks), ("web3", refuses(503)), ("web3", answers)], "first repeat repeat"),
-        ([("web2", breaks), ("web3", is_overloaded), ("web3", answers)], "first repeat repeat"),
-        ([("web2", breaks), ("web3", responds(403)), ("web3", answers)], "first repeat question"),
-        ([("web2", refuses(503)), ("web3", answers)], "first first"),
-        ([("web2", refuses(421, (OUTCOME, signing.OPEN))), ("web2", answers)], "first first"),
-    ],
-    ids=[
-        "dead",
-        "hanging",
-        "only its proxy lives",
-        "unknown commit",
-        "same node again",
-        "slow view",
-        "two failures",
-        "unknown commit of the repeat",
-        "repeat is refused",
-        "repeat meets an overload",
-        "repeat does not reach the middleware",
-        "refused",
-        "changed on the way",
+        ("POST", "/", b"text", b"text", "4"),
+        ("POST", "/", b"", b" ", "0"),
+        ("GET", "/pay/", b"", b" ", None),
+        ("GET", "/", b"", b"", None),
     ],
 )
-def test_deliveries(script: list[tuple[str, Answer]], kinds: str) -> None:
-    response, sent = post(script)
-    assert (response.status_code, sent) == (200, kinds.split())
+def test_each_write_has_a_body_to_withhold(
+    site: Site, method: str, path: str, body: bytes, sent: bytes, length: str | None
+) -> None:
+    """The view does not see the padding, also if the request was sent to another node first."""
+
+    def record(site: Site, outgoing: Any) -> PrimaryResponse:
+        assert (b"".join(outgoing.body.chunks()), outgoing.withholds_body) == (sent, bool(sent))
+        return site.deliver(outgoing)
+
+    site.configure(WRITES=["/pay/"])
+    site.script = [("web2", is_down), ("web3", record)]
+    site.view = lambda request: HttpResponse(repr([request.body, request.META.get("CONTENT_LENGTH")]))
+    response: Any = site.fetch(method, path, body)
+    assert response.getvalue().decode() == repr([body, length])
 
 
-@pytest.mark.parametrize("failure", [breaks, hangs])
-def test_a_request_that_may_have_killed_its_server_does_not_run_again(failure: Answer) -> None:
-    _, sent = post([("web2", failure), ("web2", is_down), ("web3", answers)], litefs_survives=True)
-    assert sent == ["first", "question", "question"]
+def test_nothing_is_withheld_from_uwsgi(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sending, "IS_UWSGI", True)
+    assert site.fetch("POST").status_code == 200
+    assert [(each.withholds_body, each.body.length) for each in site.sent] == [(False, 0)]
 
 
-@pytest.mark.parametrize("answer", [responds(502, (OUTCOME, signing.FINAL)), responds(413), is_overloaded])
-def test_the_first_answer_reaches_the_visitor(answer: Answer) -> None:
-    response, sent = post([("web2", answer)])
-    assert isinstance(response, PrimaryResponse)
-    assert sent == ["first"]
-
-
-@pytest.mark.parametrize("answer", [is_down, hangs, is_overloaded, refuses(503), cannot_tell])
-def test_no_page_says_not_saved_after_a_silence(settings: Any, answer: Answer) -> None:
-    settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 0.1}
-    response, _ = post([("web2", breaks), ("web3", answer)])
-    assert (response.status_code, response.get("Retry-After")) == (504, None)
-
-
-def test_the_primary_probes_a_sender_whose_body_is_missing(settings: Any) -> None:
-    sent = []
-
-    def record(outgoing: OutgoingRequest) -> PrimaryResponse:
-        sent.append(dict(outgoing.headers))
-        return answers(outgoing)
-
-    post([("web2", record)])
-    settings.LITEFS = {**settings.LITEFS, "NODE": "web2"}
-    request = RequestFactory().post("/", b"x", "text/plain", headers=sent[0])
-    with socket.socket() as connection, closing(handle(request, holds_thread=True)) as steps:
+def test_the_primary_probes_a_sender_whose_body_is_missing(site: Site) -> None:
+    site.script = [("web2", proxy_sends(200))]
+    site.fetch("POST", body=b"x")
+    request = RequestFactory().post("/", b"x", "text/plain", headers=dict(site.sent[0].headers))
+    with site.on("web2"), socket.socket() as connection, closing(handle(request, holds_thread=True)) as steps:
         request.META["gunicorn.socket"] = connection
         assert isinstance(next(steps), ReadBody)
         assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
-def test_format_7_gets_no_id_and_no_repeat() -> None:
-    response, sent = post([("web2", is_format_7), ("web2", breaks), ("web3", answers)])
-    assert (response.status_code, sent) == (504, ["first", "no id"])
-    assert post([("web2", responds(200))])[1] == ["no id"]
-    assert not sending._changed_on_way
+charge = Mock(return_value=None)
 
 
-def test_format_7_cannot_answer_a_repeat() -> None:
-    response, sent = post([("web2", breaks), ("web3", is_format_7), ("web3", answers)])
-    assert (response.status_code, sent) == (504, ["first", "repeat"])
+@never_repeat
+def charge_once() -> Any:
+    return charge()
+
+
+@runs_on_primary
+def charge_on_primary() -> Any:
+    return charge()
+
+
+@pytest.mark.parametrize("function", [charge_once, charge_on_primary])
+@pytest.mark.parametrize("failure", ["none", "silence", "lost role"])
+def test_a_page_calls_a_function_that_must_not_be_repeated(site: Site, function: Any, failure: str) -> None:
+    """READS lets it begin on the replica."""
+
+    def view(request: HttpRequest) -> HttpResponse:
+        function()
+        return cannot_write(request) if failure == "lost role" else HttpResponse()
+
+    charge.reset_mock()
+    site.configure(READS=["*"])
+    site.script = [("web2", dies if failure == "silence" else answers), ("web3", answers)]
+    site.view = view
+    assert site.fetch("GET").status_code == {"none": 200, "silence": 504, "lost role": 500}[failure]
+    assert (charge.call_count, site.ran_on[:2]) == (1, ["web1", "web2"])
+
+
+@pytest.mark.parametrize("primary", ["web1", "web2"])
+@pytest.mark.parametrize(
+    ("obstacle", "page"), [(DiskFull, error_pages.DISK_FULL), (StandbyMissing, error_pages.NOT_AVAILABLE)]
+)
+def test_a_known_obstacle_keeps_a_write_from_starting(
+    site: Site, monkeypatch: pytest.MonkeyPatch, primary: str, obstacle: type[Exception], page: ErrorPage
+) -> None:
+    monkeypatch.setattr(node, "write_obstacle", lambda: obstacle("No write.") if site.slept < 0.3 else None)
+    site.configure(FORWARDING_TIMEOUT=0.2)
+    site.script = [(primary, answers)]
+    assert_page(site.fetch("POST"), page)
+    assert not site.ran_on
+    assert site.fetch("GET").status_code == 200
+    site.configure(FORWARDING_TIMEOUT=TIMEOUT)
+    assert (site.fetch("POST").status_code, site.ran_on) == (200, [primary, primary])
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_no_view_starts_while_the_supervisor_restarts_litefs(site: Site, method: str) -> None:
+    """LiteFS reports that it is the primary before the supervisor lets connections use it."""
+    site.configure(FORWARDING_TIMEOUT=0.1)
+    with closing(NodeFileWriter(site.run_path)) as node_file:
+        assert (site.fetch(method, Cookie="sessionid=a").status_code, site.ran_on) == (503, [])
+        node_file.mark_mount_up()
+        assert site.fetch(method).status_code == 200
+
+
+@pytest.mark.parametrize("primary", ["web1", "web2"])
+def test_a_planned_change_holds_views_back(site: Site, primary: str) -> None:
+    unfinished_requests.create_file(site.run_path)
+    site.configure(FORWARDING_TIMEOUT=0.1)
+    site.script = [(primary, answers)]
+    with closing(Gate(site.run_path)) as gate:
+        gate.hold_back(Kind.WRITE)
+        assert_page(site.fetch("POST"), error_pages.NOT_AVAILABLE)
+        assert not gate.has_running(Kind.WRITE)
+        assert site.fetch("GET").status_code == 200
+        gate.hold_back(Kind.PAGE)
+        assert_page(site.fetch("GET", Cookie="sessionid=a"), error_pages.NO_PRIMARY)
+    assert site.ran_on == [primary]
+    assert site.fetch("POST").status_code == 200
+
+
+@pytest.mark.parametrize(("method", "kind"), [("GET", Kind.PAGE), ("POST", Kind.WRITE)])
+def test_a_planned_change_sees_running_views(site: Site, method: str, kind: Kind) -> None:
+    def running() -> set[Kind]:
+        return set(filter(gate.has_running, Kind))
+
+    def view(request: HttpRequest) -> HttpResponse:
+        assert running() == {kind}
+        current_request.record_commit_elsewhere()
+        assert running() == {kind, Kind.PARTLY_SAVED}
+        return HttpResponse()
+
+    unfinished_requests.create_file(site.run_path)
+    site.view = view
+    with closing(Gate(site.run_path)) as gate:
+        assert site.fetch(method).status_code == 200
+        assert not running()
+
+
+def fills_disk(request: HttpRequest) -> HttpResponse:
+    error = OperationalError("The disk is full.")
+    error.__cause__ = DiskFull("The disk is full.")
+    raise_for_request(error, "default")
+    raise AssertionError
+
+
+def saves_a_part(request: HttpRequest) -> HttpResponse:
+    current_request.record_commit_elsewhere()
+    return cannot_write(request)
+
+
+def has_unknown_commit(request: HttpRequest) -> HttpResponse:
+    error = CommitOutcomeUnknown("The commit may have succeeded.", "default")
+    current_request.record_unknown_commit(error)
+    raise error
 
 
 @pytest.mark.parametrize(
-    ("is_primary", "is_repeated", "runs"), [(True, False, True), (True, True, False), (False, False, False)]
+    ("method", "view", "page"),
+    [
+        ("POST", cannot_write, error_pages.INTERRUPTED),
+        ("POST", fills_disk, error_pages.INTERRUPTED_BY_DISK),
+        ("GET", fills_disk, error_pages.INTERRUPTED_BY_DISK),
+        ("POST", saves_a_part, error_pages.PARTLY_SAVED),
+        ("GET", saves_a_part, error_pages.PARTLY_SAVED),
+        ("POST", has_unknown_commit, error_pages.UNKNOWN),
+        ("GET", has_unknown_commit, error_pages.UNKNOWN),
+    ],
 )
-def test_never_repeat(monkeypatch: pytest.MonkeyPatch, is_primary: bool, is_repeated: bool, runs: bool) -> None:
-    """A GET request on a replica must be forwarded before the function begins."""
-    monkeypatch.setattr(node, "is_primary", lambda: is_primary)
-    request = RequestFactory().get("/")
-    view: Any = never_repeat(lambda request: HttpResponse())
-    with RequestState(request).as_current() as state:
-        state.is_repeated = is_repeated
-        if runs:
-            view(request)
-        else:
-            with pytest.raises(ForwardRequest):
-                view(request)
-    assert (state.may_repeat, state.has_written) == (not is_primary, runs)
+def test_the_page_after_a_failure_says_what_is_saved(site: Site, method: str, view: View, page: ErrorPage) -> None:
+    site.view = view
+    assert_page(site.fetch(method), page)
+    assert site.ran_on == ["web2"]
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("url", ["/sync/", "/async/"])
-def test_only_the_view_saves_a_request(settings: Any, url: str, is_async: bool) -> None:
-    settings.MIDDLEWARE = [f"{__name__}.RecordingMiddleware"]
-    track_views()
-    handler = BaseHandler()
-    handler.load_middleware(is_async=is_async)
-    get_response = async_to_sync(handler.get_response_async) if is_async else handler.get_response
-    request = RequestFactory().post(url, saved=[])
-    with RequestState(request).as_current() as state:
-        state.id = "1"
-        get_response(request)
-    assert request.META["saved"] == [False, True, False]
+@pytest.mark.parametrize(("status", "expected"), [(200, 200), (409, 409), (400, 500)])
+def test_a_view_may_handle_the_failure(site: Site, status: int, expected: int) -> None:
+    """Django's sessions turn a database error into a 400."""
+
+    def view(request: HttpRequest) -> HttpResponse:
+        with pytest.raises(OperationalError):
+            cannot_write(request)
+        return HttpResponse(status=status)
+
+    site.view = view
+    assert (site.fetch("POST").status_code, site.ran_on) == (expected, ["web2"])

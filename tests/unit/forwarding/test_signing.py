@@ -107,9 +107,9 @@ def test_format_has_not_changed() -> None:
     hop = SIGNER.sign(replace(HOP, nonce="n1"), REQUEST)
     assert hop == (
         "WyJ3ZWIyIiwgIndlYjEiLCAiaHR0cHMiLCAiMjAzLjAuMTEzLjciLCAiYWIxMiIsIDE4MDAwMDAwMDAuMCwgMTgwMDAwMDAxMC4wLCAibjEiXQ"
-        "._XKEdtFaJj4XSfx-u5ZygyXWu37ulT06HvpJ375iBMo"
+        ".JWdsyLdeg0U28pFWU0gsCyswcOkZLIguQck3ieEt1fY"
     )
-    assert SIGNER.sign_refusal(hop) == "6wHXc8oHUTm7Dbo9p70KF3iB27AFKt40D9U2asYH2lI"
+    assert SIGNER.sign_refusal(hop) == "sS7vPd3gg63cUcZ_buhIpowQtS0s3mWrdJvbJajcVsA"
 
 
 def test_window() -> None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from typing import Any
 
 import pytest
 
-from litefs_django import node
+from litefs_django import conf, node
 from litefs_django.forwarding import slow_responses, waiting
 from litefs_django.forwarding.slow_responses import OldPrimaryTimeout
 from litefs_django.forwarding.waiting import Wait
+from tests.unit.forwarding.nodes import Site
 
 
 @pytest.fixture
@@ -64,6 +66,7 @@ def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(slow_responses, "OLD_PRIMARY_TIMEOUT", 0.05)
     has_successor = [True, False, True, True]
     monkeypatch.setattr(node, "has_successor", lambda name: has_successor.pop(0))
+    monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: False)
     is_over = OldPrimaryTimeout("web2", "http://web2", None, can_repeat=False)
     found = []
     while has_successor:
@@ -78,3 +81,33 @@ def test_a_silent_former_primary_has_less_time(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(node, "has_successor", lambda name: True)
     monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: has_reacted)
     assert OldPrimaryTimeout("web2", "http://web2", None, can_repeat=True)() is not has_reacted
+
+
+def test_a_former_primary_may_finish_while_it_reacts(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    monkeypatch.setattr(node, "has_successor", lambda name: True)
+    monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: now <= 100)
+    is_over = OldPrimaryTimeout("web2", "http://web2", None, can_repeat=True)
+    while not is_over():
+        now += 1
+    assert now == 100 + slow_responses.OLD_PRIMARY_TIMEOUT
+
+
+@pytest.mark.parametrize(
+    ("litefs", "has_outage", "has_limit"),
+    [({}, False, False), ({}, True, True), ({"READS": ["*"]}, False, True), ({"MAX_WAITING_REQUESTS": 3}, False, True)],
+)
+def test_limit_only_protects_pages_that_this_node_answers(
+    site: Site, monkeypatch: pytest.MonkeyPatch, litefs: dict[str, Any], has_outage: bool, has_limit: bool
+) -> None:
+    site.configure(**litefs)
+    settings = conf.get_settings()
+    monkeypatch.setattr(node, "has_outage", lambda: has_outage)
+    assert waiting.find_limit(settings, holds_thread=True) == (settings.max_waiting_requests if has_limit else None)
+    assert waiting.find_limit(settings, holds_thread=False) is None
+    token = waiting.parking.set(nullcontext)  # as under this package's workers
+    try:
+        assert waiting.find_limit(settings, holds_thread=True) == litefs.get("MAX_WAITING_REQUESTS")
+    finally:
+        waiting.parking.reset(token)
