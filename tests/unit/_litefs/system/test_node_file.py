@@ -160,10 +160,11 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     for is_primary in (True, True, False):
         writer.set_role(is_primary=is_primary)
     writer.set_stalled(True)
+    writer.set_has_primary(False)
     clock[0] = 2000
     lease.beat()
     words = (0x4C46_444A_0009_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
-    assert struct.unpack("=13Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1)
+    assert struct.unpack("=14Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1, 1000)
 
 
 @pytest.mark.parametrize("words", [10, 13], ids=["format 1", "format 8"])
@@ -329,3 +330,14 @@ def test_import_on_macos() -> None:
     code = "import time; del time.CLOCK_BOOTTIME; from litefs_django._litefs.system.node_file import boottime_ns"
     ended = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
+
+
+def test_time_without_a_primary(writer: NodeFileWriter, tmp_path: Path, clock: list[int]) -> None:
+    reader = NodeFile(tmp_path)
+    found = []
+    for has_primary in (True, False, False, True, False):
+        writer.set_has_primary(has_primary)
+        clock[0] += 10**9
+        writer.beat()
+        found.append(reader.seconds_without_primary())
+    assert found == [0, 1, 2, 0, 1]

@@ -40,6 +40,7 @@ STARTERS = {
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
     "server/asgi.py": "test_streams_and_files",  # for one response, which gets its error
     "server/thread_pool.py": "test_silent_connections_need_no_thread",  # only starts another thread
+    "server/websocket_tunnel.py": "test_close_codes",  # for one connection
 }
 
 

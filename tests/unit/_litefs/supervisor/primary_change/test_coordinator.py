@@ -9,6 +9,7 @@ import pytest
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.supervisor.primary_change import coordinator
+from litefs_django._litefs.supervisor.primary_change.decision import Defect
 
 
 def promote(*followed: str | None) -> str:
@@ -45,3 +46,19 @@ def test_commits_continue_only_if_litefs_cannot_hand_over(monkeypatch: pytest.Mo
         coordinator.SwitchoverCoordinator(node, node.commit_locks, Mock()).switch_over("web2", print)
     kills = [call.litefs.kill()] if is_undecided else []
     assert node.mock_calls == [call.litefs.lease_status(), *kills, call.commit_locks.release()]
+
+
+@pytest.mark.parametrize(
+    ("defect", "writes", "pages"), [(None, 15, 1), (Defect.DISK_FULL, 2, 0), (Defect.SERVER_FAILS, 0, 0)]
+)
+def test_only_a_defect_interrupts_writes(
+    monkeypatch: pytest.MonkeyPatch, defect: Defect | None, writes: float, pages: float
+) -> None:
+    create = Mock(return_value=Mock(is_undecided=False))
+    monkeypatch.setattr(coordinator, "Switchover", create)
+    node = Mock()
+    node.config.on_primary = ()
+    node.litefs.lease_status.return_value = None
+    coordinator.SwitchoverCoordinator(node, node.commit_locks, Mock()).switch_over("web2", print, defect=defect)
+    timeouts = create.call_args.args[3]
+    assert (timeouts.writes, timeouts.pages, create.return_value.may_interrupt) == (writes, pages, bool(defect))

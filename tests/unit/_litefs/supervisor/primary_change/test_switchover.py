@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from litefs_django._litefs.supervisor.primary_change.switchover import Switchove
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.unfinished_requests import Kind, RunningRequest
 from tests.support.local_server import LocalServer
 from tests.support.machine import wait_until
 
@@ -145,6 +147,58 @@ def test_switches_over_while_commits_are_blocked(tmp_path: Path, two: Two) -> No
     assert not attempt.may_commit(), "the caller releases the locks"
     attempt.commit_locks.release()
     assert attempt.may_commit()
+
+
+def let_handoff_succeed(two: Two) -> None:
+    def hand_off() -> int:
+        two[0].is_primary, two[1].is_primary = False, True
+        return 200
+
+    two[0].handoff = hand_off
+
+
+def test_waits_for_writes_and_then_for_pages(tmp_path: Path, two: Two) -> None:
+    let_handoff_succeed(two)
+    attempt = Attempt(tmp_path, two)
+    attempt.switchover.timeouts = replace(TIMEOUTS, writes=60, pages=60)
+    with ThreadPoolExecutor(1) as pool, closing(RunningRequest(tmp_path)) as new:
+        with closing(RunningRequest(tmp_path)) as page:
+            page.count_as(Kind.PAGE)
+            with closing(RunningRequest(tmp_path)) as write:
+                write.count_as(Kind.WRITE)
+                switched = pool.submit(attempt.switchover.run)
+                wait_until(lambda: new.is_held_back(Kind.WRITE), "new writes wait")
+                assert attempt.may_commit()
+                assert not new.is_held_back(Kind.PAGE)
+            wait_until(lambda: new.is_held_back(Kind.PAGE), "new pages wait")
+            assert attempt.may_commit()
+            assert not two[0].handoff_requests
+        switched.result()
+        assert two[0].handoff_requests
+        assert not any(map(new.is_held_back, Kind))
+
+
+def test_gives_up_for_a_write_that_does_not_end(tmp_path: Path, two: Two) -> None:
+    attempt = Attempt(tmp_path, two)
+    attempt.switchover.timeouts = replace(TIMEOUTS, writes=0.01)
+    with closing(RunningRequest(tmp_path)) as write:
+        write.count_as(Kind.WRITE)
+        assert attempt.fail().endswith("requests that write to end: one is still running. web1 is still the primary.")
+        assert not any(map(write.is_held_back, Kind))
+    assert attempt.may_commit()
+    assert not two[0].handoff_requests
+
+
+@pytest.mark.parametrize(("kind", "may_interrupt"), [(Kind.PAGE, False), (Kind.WRITE, True)])
+def test_interrupts_a_request_that_does_not_end(tmp_path: Path, two: Two, kind: Kind, may_interrupt: bool) -> None:
+    let_handoff_succeed(two)
+    attempt = Attempt(tmp_path, two)
+    attempt.switchover.timeouts = replace(TIMEOUTS, writes=0.01, pages=0.01)
+    attempt.switchover.may_interrupt = may_interrupt
+    with closing(RunningRequest(tmp_path)) as request:
+        request.count_as(kind)
+        attempt.switchover.run()
+    assert two[1].is_primary
 
 
 def test_litefs_accepts_the_handoff_and_remains_the_primary(tmp_path: Path, two: Two) -> None:

@@ -100,11 +100,9 @@ def test_deploy_holds_requests_and_migrates(server: Server, tmp_path: Path) -> N
 
 
 def test_request_that_has_committed_a_part_has_more_time(server: Server, tmp_path: Path) -> None:
-    unfinished_requests.add(tmp_path)
-    try:
+    with closing(unfinished_requests.RunningRequest(tmp_path)) as request:
+        request.count_as(unfinished_requests.Kind.PARTLY_SAVED)
         assert server.seconds_until_handover() == 30
-    finally:
-        unfinished_requests.remove()
 
 
 def test_another_process_writes(server: Server, tmp_path: Path) -> None:

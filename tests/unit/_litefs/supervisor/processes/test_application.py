@@ -1,0 +1,66 @@
+"""A former primary replaces its server's workers. The server is a process with gunicorn's name or another one."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import Mock, call
+
+import pytest
+
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+
+
+@contextmanager
+def running(name: str, *, has_handler: bool = True) -> Iterator[Mock]:
+    trap = "trap : HUP" if has_handler else ":"
+    command = ["sh", "-c", f"{trap}; echo; read line", name]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        server = Mock(pid=process.pid)
+        server.name = "app"
+        yield server
+
+
+def count_signals(server: Mock, primaries: list[str | None], *, is_stopping: bool = False) -> list[int]:
+    """Let web1 see these primaries in turn. Return the number of signals after each."""
+    config, litefs = Mock(), Mock()
+    config.name = "web1"
+    application = ApplicationProcess(config, Mock(), litefs)
+    application.child = server
+    counts = []
+    for primary in primaries:
+        litefs.mount_report = Mock(is_primary=primary == "web1", primary=primary)
+        application.replace_workers_of_former_primary(is_stopping=is_stopping)
+        counts.append(server.send_signal.call_count)
+    return counts
+
+
+def test_once_after_each_time_as_the_primary() -> None:
+    with running("gunicorn") as server:
+        primaries = ["web2", "web1", None, "web1", "web2", "web3", "web1", None, "web3"]
+        assert count_signals(server, primaries) == [0, 0, 0, 0, 1, 1, 1, 1, 2]
+    assert server.send_signal.call_args == call(signal.SIGHUP)
+
+
+@pytest.mark.parametrize(
+    ("name", "has_handler", "count"),
+    [
+        ("/venv/bin/gunicorn", True, 1),
+        ("gunicorn: master [site]", True, 1),
+        ("litefs_django.deploy.on_machine.server", True, 1),
+        ("gunicorn", False, 0),
+        ("uvicorn", True, 0),
+    ],
+)
+def test_only_a_server_that_survives_the_signal_gets_it(name: str, has_handler: bool, count: int) -> None:
+    with running(name, has_handler=has_handler) as server:
+        assert count_signals(server, ["web1", "web2"]) == [0, count]
+
+
+def test_not_on_a_node_that_stops() -> None:
+    with running("gunicorn") as server:
+        assert count_signals(server, ["web1", "web2"], is_stopping=True) == [0, 0]
