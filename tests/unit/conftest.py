@@ -47,5 +47,5 @@ def _no_sweeper(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _hide_older_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """W016 would take the threads of the test runner and of other tests for the site's."""
-    older, code_of = set(threading.enumerate()), threads._code_of
-    monkeypatch.setattr(threads, "_code_of", lambda thread: "" if thread in older else code_of(thread))
+    older, job_of = set(threading.enumerate()), threads.job_of
+    monkeypatch.setattr(threads, "job_of", lambda thread: "" if thread in older else job_of(thread))

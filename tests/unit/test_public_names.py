@@ -31,7 +31,6 @@ def test_public_names() -> None:
         "Position",
         "Problem",
         "ReadCanceled",
-        "ResultLost",
         "cluster_status",
         "is_primary",
         "position",

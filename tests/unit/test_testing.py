@@ -5,15 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.core import mail
-from django.core.cache import cache
 from django.core.handlers import base, exception
 from django.db import IntegrityError, connection, transaction
 from django.db.backends.utils import CursorWrapper
@@ -28,6 +26,9 @@ from tests.support.markdown import code_blocks
 from tests.support.project import helper_views
 from tests.support.project.models import Tag
 from tests.unit.contracts import covers
+from tests.unit.database import django_db_setup
+
+__all__ = ["django_db_setup"]
 
 SITE = """
 SECRET_KEY, INSTALLED_APPS = "key", ["django.contrib.auth", "django.contrib.contenttypes", "litefs_django"]
@@ -44,8 +45,9 @@ from litefs_django.testing import as_replica
 events = []
 
 def view(request):
-    transaction.on_commit(lambda: events.append("hook"))
-    Group.objects.update(name="a")
+    with transaction.atomic():
+        transaction.on_commit(lambda: events.append("hook"))
+        Group.objects.update(name="a")
     return HttpResponse()
 
 def middleware(get_response):
@@ -57,6 +59,7 @@ urlpatterns = [path("", view)]
 @pytest.mark.parametrize("_", [pytest.param(it, marks=pytest.mark.django_db(transaction=it)) for it in (False, True)])
 def test_repeated(client, settings, django_capture_on_commit_callbacks, event, count, _):
     settings.ROOT_URLCONF, settings.MIDDLEWARE = __name__, [f"{__name__}.middleware"]
+    settings.LITEFS = {"READS": ["*"]}
     client.get("/")
     events.clear()
     with django_capture_on_commit_callbacks(execute=True), as_replica():
@@ -70,14 +73,13 @@ WITH_TRANSACTIONS = pytest.mark.django_db(transaction=True)
 @pytest.fixture(autouse=True)
 def _without_litefs(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "convert_exception_to_response", exception.convert_exception_to_response)
-    settings.LITEFS = {"ENABLED": False, "WRITES": helper_views.WRITES}
+    settings.LITEFS = {"ENABLED": False, "READS": helper_views.READS, "WRITES": helper_views.WRITES}
 
 
 @pytest.fixture(params=[pytest.param(False, marks=IN_TESTCASE), pytest.param(True, marks=WITH_TRANSACTIONS)])
-def database(request: pytest.FixtureRequest, settings: Any) -> Iterator[str]:
+def database(request: pytest.FixtureRequest, settings: Any) -> str:
     settings.ROOT_URLCONF = helper_views.__name__
-    yield "transactional_db" if request.param else "db"
-    cache.clear()
+    return "transactional_db" if request.param else "db"
 
 
 def names() -> list[str]:
@@ -89,9 +91,12 @@ async def fetch_async(method: str, path: str, body: bytes) -> bytes:
     return bytes(await sync_to_async(response.getvalue)())
 
 
+async def _awaited(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable
+
+
 @pytest.mark.slow
 @covers("ClientHandler.__call__", "AsyncClientHandler.__call__", "_body_file")
-@pytest.mark.filterwarnings("ignore:.*default mailer")
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("has_engine", [True, False])
 def test_requests(
@@ -113,7 +118,31 @@ def test_requests(
         runs = [line.split() for line in capsys.readouterr().out.splitlines()]
         assert ([run[2] for run in runs], content.decode(), len(names()) - before) == expected, case
         assert {run[3] for run in runs} == {str(len(body))}
-    assert len(mail.outbox) == 1
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_outage(settings: Any, capsys: pytest.CaptureFixture[str], is_async: bool) -> None:
+    def fetch(method: str, path: str, cookie: str = "other") -> tuple[int, bool, int]:
+        """Return the status, True if it invites a retry, and the number of the view's starts."""
+        client: Any = AsyncClient() if is_async else Client()
+        client.cookies[cookie] = "a"
+        send = async_to_sync(_awaited) if is_async else lambda response: response
+        response = send(client.generic(method, f"{path}?name=a"))
+        assert "no-store" in response["Cache-Control"]
+        assert response.status_code != 200 or not (response.asgi_request if is_async else response.wsgi_request).COOKIES
+        return response.status_code, response.has_header("Retry-After"), capsys.readouterr().out.count("RUN")
+
+    settings.ROOT_URLCONF = helper_views.__name__
+    with as_replica(has_primary=False):
+        assert litefs_django.primary() is None
+        assert fetch("GET", "/default/read/") == (200, False, 1)
+        assert fetch("GET", "/default/create/") == (503, False, 1)
+        assert fetch("GET", "/plain/read/", "sessionid") == (503, True, 0)
+        assert fetch("POST", "/default/create/") == (503, True, 0)
+        with pytest.raises(NotPrimaryError, match="no primary was available"):
+            helper_views.create("function")
+    assert names() == []
 
 
 @covers("CursorWrapper.execute", "CursorWrapper.executemany", "Atomic.__enter__", "Atomic.__exit__")
@@ -200,7 +229,7 @@ def test_replay_forwards_no_function(settings: Any) -> None:
 
 def test_the_decorator_needs_parentheses() -> None:
     with pytest.raises(TypeError):
-        as_replica(names)  # type: ignore[call-arg]
+        as_replica(names)  # type: ignore[call-arg, arg-type]
 
 
 def test_no_commit_fails_the_test() -> None:

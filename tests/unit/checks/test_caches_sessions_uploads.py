@@ -24,7 +24,7 @@ FILES = "django.core.cache.backends.filebased.FileBasedCache"
 
 @pytest.fixture(autouse=True)
 def _two_nodes(configure: Configure) -> None:
-    configure(TWO_NODES)
+    configure({**TWO_NODES, "READS": ["*"]})
 
 
 class OwnLocMem(LocMemCache):
@@ -55,6 +55,14 @@ class TestCaches:
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
             assert run_check(caches_sessions_uploads.cache_warnings) == []
 
+    @pytest.mark.parametrize(("backend", "expected"), [(LOCMEM, ["W004"]), (FILES, [])])
+    def test_without_reads_only_processes_differ(self, configure: Configure, backend: str, expected: list[str]) -> None:
+        configure(TWO_NODES)
+        with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
+            messages = run_check(caches_sessions_uploads.cache_warnings)
+        assert ids(messages) == expected
+        assert all("process" in message.msg for message in messages)
+
 
 class OwnSessions(cached_db.SessionStore):
     pass
@@ -68,7 +76,7 @@ class TestSessions:
         [
             ("cached_db", "users who log out can stay logged in."),
             ("cache", "users are logged in on one node only."),
-            ("file", "users are logged in on one node only."),
+            ("file", "a change of the primary logs all users out."),
         ],
     )
     def test_local_sessions(self, configure: Configure, engine: str, ending: str) -> None:
@@ -95,6 +103,13 @@ class TestSessions:
             SESSION_CACHE_ALIAS=alias,
             CACHES={"default": {"BACKEND": LOCMEM}, "shared": shared},
         ):
+            assert ids(run_check(caches_sessions_uploads.session_warnings)) == expected
+
+    @pytest.mark.parametrize(("backend", "expected"), [(LOCMEM, ["W005"]), (FILES, [])])
+    def test_cached_sessions_without_reads(self, configure: Configure, backend: str, expected: list[str]) -> None:
+        configure(TWO_NODES)
+        caches = {"default": {"BACKEND": backend, "LOCATION": "x"}}
+        with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.cached_db", CACHES=caches):
             assert ids(run_check(caches_sessions_uploads.session_warnings)) == expected
 
     @pytest.mark.parametrize("engine", [f"{BACKENDS}.db", f"{BACKENDS}.signed_cookies", "no.such.engine"])

@@ -18,7 +18,6 @@ from litefs_django.checks.forwarding import (
     check_forwarding,
     check_middleware_order,
     check_missing_middleware,
-    check_saved_sessions,
 )
 from litefs_django.middleware import LiteFSMiddleware
 from tests.unit.checks.registered import run_check
@@ -41,7 +40,7 @@ def middleware(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def only_message() -> CheckMessage:
-    (message,) = [*check_forwarding(None), *check_middleware_order(None), *check_saved_sessions(None)]
+    (message,) = [*check_forwarding(None), *check_middleware_order(None)]
     return message
 
 
@@ -132,13 +131,6 @@ def test_unencrypted_url(configure: Configure, url: str, is_reported: bool) -> N
     assert check_encryption(None) == []
 
 
-def test_session_save_every_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settings, "SESSION_SAVE_EVERY_REQUEST", True)
-    assert ids([only_message()]) == ["W030"]
-    monkeypatch.setattr(settings, "SESSION_ENGINE", "django.contrib.sessions.backends.signed_cookies")
-    assert check_saved_sessions(None) == []
-
-
 def test_middleware_not_used(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
     configure({**TWO_NODES, "ENABLED": False})
     assert check_forwarding(None) == []
@@ -161,9 +153,11 @@ def test_app_is_missing() -> None:
         LiteFSMiddleware(HttpResponse)
 
 
-@pytest.mark.parametrize("backend", ["channels.layers.InMemoryChannelLayer", "channels_redis.core.RedisChannelLayer"])
-def test_channels(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("backend", "expected"),
+    [("channels.layers.InMemoryChannelLayer", ["W014"]), ("channels_redis.core.RedisChannelLayer", [])],
+)
+def test_channels(backend: str, expected: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_check(channels_warnings) == []
     monkeypatch.setattr(settings, "CHANNEL_LAYERS", {"default": {"BACKEND": backend}}, raising=False)
-    (message,) = run_check(channels_warnings)
-    assert (message.id, "InMemory" in message.msg) == ("litefs_django.W014", "InMemory" in backend)
+    assert ids(run_check(channels_warnings)) == expected

@@ -27,9 +27,11 @@ def test_the_hints_for_packages(settings: Settings, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(other_packages, "apps", SimpleNamespace(is_installed=lambda name: True))
     settings.DRF_API_LOGGER_DATABASE = True
     settings.LITEFS = dict(TWO_NODES)
+    assert ids(list(other_packages.package_warnings())) == ["W017"]
+    settings.LITEFS = {**TWO_NODES, "READS": ["*"]}
     warnings = list(other_packages.package_warnings())
     assert ids(warnings) == ["W017", "W018", "W019"]
-    pasted: dict[str, Any] = {"LITEFS": dict(TWO_NODES)}
+    pasted: dict[str, Any] = {"LITEFS": dict(settings.LITEFS)}
     for warning in warnings:
         (line,) = re.findall(r'[A-Z_]+\S* = (?:False|"[\w.]+"|\[.*\])', str(warning.hint))
         exec(line, {}, pasted)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextvars import Context
 from typing import Any
 
+from django.http import HttpRequest
+
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.current_request import RequestState
@@ -18,7 +20,7 @@ def test_later_requests_can_be_forwarded() -> None:
 
     def check() -> None:
         interrupter.run(connection._rollback)
-        with RequestState(None).as_current() as state:
+        with RequestState(HttpRequest()).as_current() as state:
             assert current_request.get_forwardable() is state, interrupter.place
 
     for _ in interrupter.points():

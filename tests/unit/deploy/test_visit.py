@@ -123,10 +123,18 @@ def test_a_new_version_has_the_same_flaw(name: str) -> None:
 
 @override_settings(STATIC_URL="/static/")
 def test_trial_reads_the_static_directory(tmp_path: Path) -> None:
+    """Like Caddy, it asks the site for a file that is missing there."""
+
+    def get(url: str, headers: Mapping[str, str]) -> Response:
+        if "/static/" in url:
+            return Response(200 if "generated" in url else 404)
+        return page(html)
+
     (tmp_path / "static").mkdir()
     (tmp_path / "static/a b.css").touch()
-    html = "".join(f'<link rel="stylesheet" href="{it}">' for it in ("static/a b.css?1", "static/c.css", "caddy.css"))
-    assert list(find_flaws(lambda *_: page(html), tmp_path, ["site.test"], "/")) == ["https://site.test/static/c.css"]
+    names = ("static/a b.css?1", "static/c.css", "static/generated.css", "caddy.css")
+    html = "".join(f'<link rel="stylesheet" href="{name}">' for name in names)
+    assert list(find_flaws(get, tmp_path, ["site.test"], "/")) == ["https://site.test/static/c.css"]
 
 
 def test_checks_outlast_a_crowd(tmp_path: Path) -> None:

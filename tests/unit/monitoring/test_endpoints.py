@@ -37,6 +37,18 @@ def test_without_a_primary(check: str, status: NodeStatus, max_lag: float | None
     assert bool(_role_fault(check, status, max_lag)) is not is_true
 
 
+@pytest.mark.parametrize(("has_outage", "status"), [(False, 200), (True, 503)])
+def test_a_node_in_an_outage_is_not_serving(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch, has_outage: bool, status: int
+) -> None:
+    configure(TWO_NODES)
+    monkeypatch.setattr("litefs_django.monitoring.health_checks.is_ready", lambda settings, max_lag: True)
+    monkeypatch.setattr("litefs_django.node.has_outage", lambda: has_outage)
+    endpoint = find_endpoint(RequestFactory().get("/litefs/serving"))
+    assert endpoint is not None
+    assert endpoint().status_code == status
+
+
 def test_metrics_are_optional(configure: Configure) -> None:
     request = RequestFactory().get("/litefs/metrics")
     configure(TWO_NODES)
