@@ -20,6 +20,7 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError, transaction
 from django.db.models import CharField
+from django.http import HttpRequest
 
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
@@ -97,14 +98,14 @@ def test_a_request_that_cannot_record_its_write_keeps_no_lock(
 ) -> None:
     """The error stands for a process without free descriptors."""
     monkeypatch.setattr(current_request.RequestState, "record_write", Mock(side_effect=OSError))
-    with RequestState(None).as_current(), pytest.raises(OSError):  # noqa: PT011
+    with RequestState(HttpRequest()).as_current(), pytest.raises(OSError):  # noqa: PT011
         connection.cursor().execute("UPDATE cluster_author SET name = name || 'a'")
     locks = connection.connection.transaction.locks
     assert (locks.has_writer_lock, locks.has_commit_lock) == (False, False)
 
 
 def test_a_parameter_that_cannot_be_bound_is_no_write(connection: DatabaseWrapper) -> None:
-    with RequestState(None).as_current() as state, pytest.raises(OverflowError):
+    with RequestState(HttpRequest()).as_current() as state, pytest.raises(OverflowError):
         connection.cursor().execute("UPDATE cluster_author SET name = %s", [2**70])
     assert not state.has_written
 

@@ -17,6 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, OperationalError, ProgrammingError, connections
 from django.db.backends.sqlite3 import base
 from django.db.models import TextChoices
+from django.http import HttpRequest
 
 from litefs_django import CommitOutcomeUnknown
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
@@ -97,7 +98,7 @@ def sql(text: str, *parameters: Any) -> Callable[[], object]:
 
 def in_request(states: list[Any], write: Callable[[], object]) -> Callable[[], None]:
     def view() -> None:
-        with RequestState(None).as_current() as state:
+        with RequestState(HttpRequest(), may_restart=True).as_current() as state:
             states.append(state)
             write()
 
@@ -186,15 +187,6 @@ def test_each_request_knows_its_own_commit(groups: Groups) -> None:
     states: list[Any] = []
     groups.run(*(in_request(states, create(name)) for name in "aab"))
     assert [each.has_written for each in states] == [True, False, True]
-
-
-def test_a_request_that_may_have_run_writes_nothing(groups: Groups) -> None:
-    groups.connect()
-    with RequestState(None).as_current() as state:
-        state.may_have_run = True
-        with pytest.raises(ForwardRequest):
-            authors.create(name="a")
-    assert groups.names() == ""
 
 
 def test_litefs_stops_before_the_commit(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import pytest
 from django.db import IntegrityError, NotSupportedError, OperationalError, transaction
 from django.db.utils import DatabaseError
+from django.http import HttpRequest
 from pytest_django import DjangoDbBlocker
 
 from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
@@ -664,7 +665,7 @@ def test_rows_are_made_by_the_row_factory(connection: DatabaseWrapper) -> None:
 def test_a_row_that_cannot_be_converted_is_committed_with_the_guards(
     connection: DatabaseWrapper, column: str, error: type[Exception]
 ) -> None:
-    with RequestState(None).as_current() as request, connection.cursor() as cursor:
+    with RequestState(HttpRequest()).as_current() as request, connection.cursor() as cursor:
         with pytest.raises(error):
             cursor.execute(f"{RETURNING}, {column}")
         assert (request.has_written, names_elsewhere(connection)) == (True, {"r1", "r2", "r3"})

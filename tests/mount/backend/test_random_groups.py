@@ -23,10 +23,10 @@ from django.db import Error, connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models import F
 from django.db.utils import ConnectionHandler
+from django.http import HttpRequest
 
 from litefs_django import metrics
 from litefs_django.db.backends.sqlite3 import pool
-from litefs_django.db.backends.sqlite3.writing import request_ids
 from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
@@ -85,9 +85,7 @@ class Program:
         connection_created.connect(self.prepare)
         with closing(self.db), closing(sqlite3.connect(self.path, timeout=60)) as self.observer:
             for step in self.chance.choices(steps, [9, 6, 6, 3, 2, 1, 1], k=STEPS):
-                with RequestState(None).as_current() as request:
-                    # Half of the threads run forwarded requests, whose commits store an id.
-                    request.id = request_ids.new_id() if self.number % 2 else ""
+                with RequestState(HttpRequest()).as_current():
                     self.attempt(step)
                 self.look()
         connection_created.disconnect(self.prepare)
@@ -184,9 +182,7 @@ def create_schema(connection: Any) -> None:
 
 def dump(path: Path) -> dict[str, list[Any]]:
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
-        names = database.execute(
-            "SELECT name FROM sqlite_master WHERE type = 'table' AND name != 'litefs_requests'"
-        ).fetchall()
+        names = database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
         return {name: sorted(database.execute(f"SELECT * FROM {name}"), key=repr) for (name,) in names}
 
 

@@ -36,8 +36,10 @@ def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
         assert code == 0
         assert said.splitlines()[-1] == "Database 'default' has all migrations."
     assert "auth_user" in tables(replica)
-    # Once more, with nothing to do.
+    # Once more, with nothing to do but to drop a table of earlier releases.
+    write(primary, "CREATE TABLE litefs_requests (id)")
     assert "No migrations to apply." in succeed(primary, "litefs_migrate")
+    assert "litefs_requests" not in tables(primary)
     assert succeed(other, "litefs_migrate") == "Database 'default' has all migrations.\n"
     assert succeed(other, "litefs_migrate", "-v", "0") == ""
 

@@ -56,6 +56,8 @@ look = Fault("replica")
 statement = Fault("busy")
 supervisor = Fault("litefs is down", length=5)
 
+starts = Counter[str]()
+
 _role = DatabaseFile.role
 _run = GuardedConnection.run
 _generation = NodeFile.generation
@@ -69,7 +71,7 @@ def generation(node_file: NodeFile) -> int | None:
     return 1 if supervisor.strikes() else _generation(node_file)
 
 
-def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], Any], sql: str = "") -> Any:
+def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], Any]) -> Any:
     def fails() -> Any:
         if statement.strikes():
             message, code = SQLITE_ERRORS[statement.what]
@@ -78,7 +80,7 @@ def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], A
             raise error
         return execute()
 
-    return _run(guarded, kind, fails, sql)
+    return _run(guarded, kind, fails)
 
 
 # Views that each create one tag.
@@ -134,6 +136,7 @@ VIEWS = {each.__name__: each for each in (plain, in_atomic, after_rollback, on_c
 
 @csrf_exempt
 def view(request: HttpRequest, how: str) -> HttpResponse:
+    starts[request.GET["name"]] += 1
     VIEWS[how](request.GET["name"])
     return HttpResponse()
 
@@ -152,7 +155,7 @@ class Thread:
         self.statuses = Counter[int]()
         self.mistakes: list[str] = []
 
-    def fetch(self, method: str, how: str, name: str) -> int:
+    def fetch(self, method: str, how: str, name: str) -> tuple[int, bytes]:
         statuses: list[str] = []
         request = RequestFactory(SERVER_NAME="127.0.0.1").generic(method, f"/{how}/?name={name}")
 
@@ -160,9 +163,9 @@ class Thread:
             statuses.append(status)
 
         response = self._application(request.environ, start_response)
-        list(response)
+        content = b"".join(response)
         response.close()
-        return int(statuses[0][:3])
+        return int(statuses[0][:3]), content
 
     def rows(self, name: str) -> int:
         """Return the number of committed rows with this name."""
@@ -175,14 +178,16 @@ class Thread:
         self._requests += 1
         name, after = f"{how}-{self._requests}", f"after-{self._requests}"
         fault.count = 0
-        status = self.fetch(method, how, name)
+        status, content = self.fetch(method, how, name)
         has_struck, fault.first = fault.count >= fault.first, 0
         self.statuses[status] += 1
         found = self.rows(name)
-        next_status = self.fetch("POST", "plain", after)
+        next_status, _ = self.fetch("POST", "plain", after)
         is_true = found in {200: (1,), 503: (0,)}.get(status, (0, 1)) and not self.rows(f"{name}-rolled-back")
-        # Without LiteFS a request must wait, unless some of its data is committed.
-        is_true = is_true and not (fault is supervisor and status == 500 and not found)
+        # Without LiteFS a page must wait, unless some of its data is committed. A write does not start again.
+        is_true = is_true and not (method == "GET" and fault is supervisor and status == 500 and not found)
+        is_true = is_true and not (b"<h1>Not saved</h1>" in content and found)
+        is_true = is_true and starts[name] <= (1 if method == "POST" else 2)
         if not is_true or next_status != 200 or self.rows(after) != 1:
             met = f"{method} {how}, {fault.what} x {fault.length}"
             self.mistakes.append(f"{met}: {status} with {found} rows, then {next_status} with {self.rows(after)}")
@@ -211,7 +216,7 @@ def main() -> None:
     if connection.settings_dict["ATOMIC_REQUESTS"]:
         # Django forbids set_autocommit() in a transaction.
         del VIEWS["by_hand"]
-    # A GET runs the same code: it only has to learn first that it writes.
+    # A GET runs the same code, but it can start again.
     for method, how in [*(("POST", how) for how in VIEWS), ("GET", "in_atomic")]:
         for fault in faults():
             for first in count(1, step=supervisor.length if fault is supervisor else 1):

@@ -16,7 +16,7 @@ from tests.support.visitor import Visitor
 
 @pytest.fixture
 def site(shared_cluster: MakeCluster, server: str) -> Cluster:
-    return shared_cluster(2, bare=True, server=server, django={"PAGES": "all"}, METRICS={})
+    return shared_cluster(2, bare=True, server=server, django={"PAGES": "all"}, READS=["/authors/"], METRICS={})
 
 
 @pytest.mark.parametrize("how", ["plain", "atomic", "session", "hook"])
@@ -31,7 +31,7 @@ def test_litefs_stops_during_view(site: Cluster, how: str) -> None:
     node.start()
     assert reply.result().status == 200
     (line,) = node.logged()
-    assert line.startswith(f"LOG WARNING litefs_django.forwarding GET /begun/{how}/ cannot run on this node: ")
+    assert line.startswith(f"LOG WARNING litefs_django.forwarding GET /begun/{how}/ starts again: ")
     assert len(node.found("ran held")) == 2
     assert authors(node) == ["held"]
 
@@ -60,25 +60,17 @@ def test_get_on_node_without_litefs(site: Cluster) -> None:
 def test_unknown_commit_outcome(site: Cluster) -> None:
     """LiteFS is killed after the COMMIT of a session, before the backend has verified it.
 
-    The status is 500, not the 400 that Django's sessions would cause.
+    The status is 504, not the 400 that Django's sessions would cause.
     """
     node, browser = site.primary, Visitor()
     browser.get(node, "/session/")
     with held(node, "GET", "/begun/unknown/", visitor=browser) as waiting:
         node.kill()
     reply = waiting.result()
-    assert (reply.status, reply.get("Retry-After")) == (500, None)
+    assert (reply.status, reply.get("Retry-After")) == (504, None)
     assert len(node.found("ran held")) == 1
     assert node.found("CommitOutcomeUnknown: The commit to database 'default' may or may not have succeeded")
     assert node.found("LOG ERROR litefs_django.forwarding GET /begun/unknown/: The commit")
-
-
-def test_cache_stores_nothing_without_a_primary(site: Cluster) -> None:
-    """Reads must not fail because of the cache, which the view and a middleware use."""
-    site.primary.kill()
-    site.primary.kill_server()
-    for _ in range(2):
-        assert site.replica.fetch("GET", "/cached/?key=away&cached=1").json == {"node": "node2", "found": None}
 
 
 @pytest.mark.slow
@@ -97,22 +89,28 @@ def test_no_primary(start_cluster: MakeCluster, server: str) -> None:
     primary, replica = start_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=1).nodes
     primary.kill()
     assert_not_saved(add_author(primary, "never"))
-    assert_not_saved(replica.fetch("GET", "/write/plain/?name=never"))
+    reply = replica.fetch("GET", "/write/plain/?name=never")
+    assert (reply.status, reply.get("Retry-After")) == (503, None)
+    assert "<h1>Read-only</h1>" in reply.text
     assert_not_saved(reply := add_author(replica, "never"))
     assert reply.get("Content-Type") == "text/html; charset=utf-8"
     assert "<h1>Not saved</h1>" in reply.text
     assert_not_saved(reply := add_author(replica, "never", [("Accept", "application/json")]))
     assert reply.json["status"] == 503
     assert replica.fetch("GET", "/authors/").json == {"node": replica.name, "names": []}
+    # Pages must not fail because of the cache, which the view and a middleware use.
+    for _ in range(2):
+        assert replica.fetch("GET", "/cached/?key=away&cached=1").json == {"node": "node2", "found": None}
 
 
 @pytest.mark.slow
-def test_retries_are_rare(start_cluster: MakeCluster, server: str) -> None:
+def test_a_write_waits_for_the_supervisor(start_cluster: MakeCluster, server: str) -> None:
     """The supervisor reports that LiteFS is down, while LiteFS still reports that it is primary."""
-    node = start_cluster(1, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=2).primary
+    node = start_cluster(1, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=1).primary
     with Supervisor(node) as supervisor:
         supervisor.say_down()
         node.wait_for(lambda: node.fetch("GET", "/authors/").status == 503, "its connections are refused")
-        assert_not_saved(node.fetch("GET", "/told/?name=vain&write=1"))
-        assert 2 <= len(node.found("ran vain")) <= 20
-        assert len(node.found("/told/ cannot run on this node")) == 1
+        assert_not_saved(node.fetch("GET", "/marked/?name=vain&write=1"))
+        assert not node.found("ran vain")
+        supervisor.node_file.mark_mount_up()
+        assert ran_on(node.fetch("GET", "/marked/?name=saved&write=1")) == node.name

@@ -1,21 +1,25 @@
-"""atomic() in a GET request takes the locks at once, and runs its hooks, as in any other request."""
+"""atomic() in a GET request takes the locks at once. ATOMIC_REQUESTS does so only for a write."""
 
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
-from unittest.mock import Mock
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
 
 import pytest
-from django.db import transaction
+from django.db import OperationalError, connections, transaction
+from django.db.utils import ConnectionHandler
 from django.http import HttpRequest
 from django.urls import ResolverMatch
 
 from litefs_django.db import current_request
 from litefs_django.db.current_request import RequestState
+from litefs_django.exceptions import ForwardRequest
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables
 from tests.support.locks import is_free, writer_lock
+from tests.support.node import Node
 
 
 def test_writers_wait_for_the_whole_block(bare_cluster: Cluster, django_connection: DjangoConnections) -> None:
@@ -33,20 +37,6 @@ def test_writers_wait_for_the_whole_block(bare_cluster: Cluster, django_connecti
             program.execute("BEGIN IMMEDIATE")
 
 
-def test_the_hooks_of_a_write_are_never_skipped(bare_cluster: Cluster, django_connection: DjangoConnections) -> None:
-    """The earlier attempts have seen other data, and found nothing to change."""
-    connection = django_connection(bare_cluster.primary)
-    create_tables(connection)
-    hook = Mock()
-    with RequestState(HttpRequest()).as_current() as state:
-        for sql, calls in [("SELECT 1", 1), ("SELECT 1", 1), ("CREATE TABLE changed (x)", 2)]:
-            state.side_effects.begin_attempt()
-            with transaction.atomic(connection.alias), connection.cursor() as cursor:
-                cursor.execute(sql)
-                connection.on_commit(hook)
-            assert hook.call_count == calls
-
-
 def test_a_view_that_begins_on_a_stale_connection_can_start_again(
     bare_cluster: Cluster, django_connection: DjangoConnections
 ) -> None:
@@ -55,23 +45,51 @@ def test_a_view_that_begins_on_a_stale_connection_can_start_again(
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     request = HttpRequest()
     request.resolver_match = ResolverMatch(print, (), {})
-    with RequestState(request).as_current() as state:
+    with RequestState(request, may_restart=True, only_reads=True).as_current() as state:
         current_request.begin_view(connection.alias)
         connection.reopen()
     assert state.begun_without_lock == {connection.alias}
 
 
-@pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
-def test_a_view_that_cannot_start_again_follows_the_transaction_mode(
-    bare_cluster: Cluster, django_connection: DjangoConnections, mode: str | None
-) -> None:
-    """A middleware has written. With IMMEDIATE, no other writer can make the view's write fail on one machine."""
-    connection = django_connection(bare_cluster.primary, transaction_mode=mode)
-    connection.ensure_connection()
+def race(connection: Any, path: Path, **conditions: bool) -> list[str]:
+    """Let another program write between a view's read and its write. Return what happens to each of the two writes."""
+    connection.cursor().execute("CREATE TABLE IF NOT EXISTS race (x)")
     connection.settings_dict["ATOMIC_REQUESTS"] = True
     request = HttpRequest()
-    request.resolver_match = ResolverMatch(print, (), {}, route="after a middleware")
-    with RequestState(request).as_current() as state:
-        state.has_written = True
-        with transaction.atomic(connection.alias):
-            assert is_free(writer_lock(connection)) == (mode is None)
+    request.resolver_match = ResolverMatch(print, (), {})
+    outcomes = ["locked", "locked"]
+    with closing(sqlite3.connect(path, timeout=0, isolation_level=None)) as program:
+        try:
+            with RequestState(request, **conditions).as_current() as state, transaction.atomic(connection.alias):
+                connection.cursor().execute("SELECT * FROM race").fetchall()
+                with suppress(sqlite3.OperationalError):
+                    program.execute("INSERT INTO race VALUES (1)")
+                    outcomes[0] = "saved"
+                connection.cursor().execute("INSERT INTO race VALUES (2)")
+            outcomes[1] = "saved"
+        except ForwardRequest:
+            outcomes[1] = "starts again with the lock" if state.needs_writer_lock else "starts again"
+        except OperationalError as error:
+            outcomes[1] = str(error).removeprefix("database is ")[: len("locked")]
+    return outcomes
+
+
+@pytest.mark.parametrize(("mode", "of_page"), [(None, ["saved", "locked"]), ("IMMEDIATE", ["locked", "saved"])])
+def test_atomic_requests(
+    node: Node, django_connection: DjangoConnections, tmp_path: Path, mode: str | None, of_page: list[str]
+) -> None:
+    options = {"transaction_mode": mode, "init_command": "PRAGMA journal_mode = WAL"}
+    stock = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "stock", "OPTIONS": options}
+    connections["stock"] = ConnectionHandler({"default": {}, "stock": stock})["stock"]
+    try:
+        assert race(connections["stock"], tmp_path / "stock") == of_page
+    finally:
+        connections["stock"].close()
+        del connections["stock"]
+
+    connection = django_connection(node, transaction_mode=mode)
+    assert race(connection, node.database(), may_restart=True) == of_page
+    assert race(connection, node.database(), is_write=True) == ["locked", "saved"]
+    in_reads = race(connection, node.database(), may_restart=True, only_reads=True)
+    assert in_reads == ["saved", "starts again with the lock"]
+    assert race(connection, node.database(), only_reads=True) == of_page, "a middleware has written"
