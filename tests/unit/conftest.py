@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from litefs_django import conf
+from litefs_django import conf, jobs
 from litefs_django.checks import threads
 from tests.unit.simulated_time import JumpingLoop
 
@@ -47,5 +47,5 @@ def _no_sweeper(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _hide_older_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """W016 would take the threads of the test runner and of other tests for the site's."""
-    older, job_of = set(threading.enumerate()), threads.job_of
+    older, job_of = set(threading.enumerate()), jobs.job_of
     monkeypatch.setattr(threads, "job_of", lambda thread: "" if thread in older else job_of(thread))

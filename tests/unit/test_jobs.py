@@ -79,7 +79,7 @@ wait_until_job_is_held()
 @pytest.mark.slow
 def test_a_job_queries_only_on_the_primary(tmp_path: Path) -> None:
     """The process ends although the job is held at its second query."""
-    command = [sys.executable, "-W", "ignore", "-c", SITE, tmp_path]
+    command = [sys.executable, "-W", "ignore", "-c", SITE, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [

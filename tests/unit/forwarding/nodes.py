@@ -96,7 +96,7 @@ class Site:
         request = RequestFactory().generic(outgoing.method, outgoing.target, body, headers=dict(outgoing.headers))
         with self.on(outgoing.url.removeprefix("http://").removesuffix(":8000"), view):
             response = self.handle(request)
-        return PrimaryResponse(iter([response.getvalue()]), response.status_code, "", list(response.items()))  # type: ignore[attr-defined]
+        return PrimaryResponse(iter([response.getvalue()]), response.status_code, "", list(response.items()))
 
     def advance(self) -> None:
         """Let the next node of the script be the primary."""

@@ -62,7 +62,9 @@ def test_reads_need_the_visitors_last_write(
 ) -> None:
     at_txid(monkeypatch, 7)
     site.configure(READS=["*"], READ_YOUR_WRITES_TIMEOUT=0.01)
-    site.fetch("GET", **{read_your_writes.HEADER: signing.dumps({"default": txid}, salt=read_your_writes._SALT)})
+    site.fetch(
+        "GET", "/", b"", **{read_your_writes.HEADER: signing.dumps({"default": txid}, salt=read_your_writes._SALT)}
+    )
     assert site.ran_on == [ran_on]
 
 
@@ -103,7 +105,9 @@ def _files(site: Site, settings: Any, tmp_path: Path, monkeypatch: pytest.Monkey
     settings.STATIC_URL = "/static/"
     settings.STATIC_ROOT = tmp_path
     (tmp_path / "a.css").touch()
-    monkeypatch.setattr(nodes, "urlpatterns", [path("media/<name>", routing.serves_uploads(lambda request: None))])
+    monkeypatch.setattr(
+        nodes, "urlpatterns", [path("media/<name>", routing.serves_uploads(lambda request: HttpResponse()))]
+    )
 
 
 @pytest.mark.usefixtures("_files")

@@ -66,7 +66,8 @@ def _urls(settings: Any) -> None:
     ],
 )
 def test_routes(rf: RequestFactory, request_line: str, by_default: Route, with_reads: Route) -> None:
-    request = rf.generic(*request_line.split())
+    method, url = request_line.split()
+    request = rf.generic(method, url)
     assert routing.find_route(request, (), ["/listed/*"]) == by_default
     assert routing.find_route(request, ["*"], ["/listed/*"]) == with_reads
 
