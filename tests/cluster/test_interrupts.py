@@ -12,12 +12,13 @@ from typing import Any
 
 import pytest
 from django.db import IntegrityError, transaction
+from django.http import HttpRequest
 
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.system import file_lock, metric_locks
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.reading import read_lock
-from litefs_django.db.backends.sqlite3.writing import request_ids, standby_wait
+from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.current_request import RequestState
 from litefs_django.monitoring import query_metrics  # noqa: F401  # its receiver and its wrapper are interrupted, too
 from tests.support.cluster import Cluster
@@ -131,11 +132,6 @@ def returning(site: Site) -> None:
     execute(site.connection, f"{BOTH} RETURNING value")
 
 
-def forwarded(site: Site) -> None:
-    """The test gives the request an id, so the statement runs in a transaction of the backend."""
-    returning(site)
-
-
 def many(site: Site) -> None:
     with site.connection.cursor() as cursor:
         cursor.executemany(f"{BOTH} WHERE %s", [[0], [1]])
@@ -208,7 +204,7 @@ def read_in_block(site: Site) -> None:
 Work = Callable[[Site], None]
 # The work, and what it adds to the counters.
 ON_PRIMARY: dict[Work, int] = {
-    **dict.fromkeys([single, returning, forwarded, many, in_group, after_waiting, block], 1),
+    **dict.fromkeys([single, returning, many, in_group, after_waiting, block], 1),
     **dict.fromkeys([failing, rolled_back, partly_rolled_back, closed_in_transaction], 0),
     **dict.fromkeys([opened_and_closed, reused, read], 0),
 }
@@ -235,9 +231,8 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
         counters.waits.clear()
         with (
             counters.other_writer() if work is after_waiting else nullcontext(),
-            RequestState(None).as_current() as request,
+            RequestState(HttpRequest(), is_write=True, may_answer_saved=True).as_current() as request,
         ):
-            request.id = request_ids.new_id() if work is forwarded else ""
             has_returned = interrupter.run(lambda: work(counters))
         with interrupter.naming_the_point():
             if has_returned and ON_PRIMARY[work]:  # the error of a metric is ignored
@@ -248,7 +243,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
             before, value = value, counters.value()
             assert value - before in {ON_PRIMARY[work], ON_PRIMARY[work] if has_returned else 0}
             assert request.has_written or value == before, "the request could run again"
-            assert not unfinished_requests._requests
+            assert not unfinished_requests.are_partly_saved(counters.cluster.primary.run_path)
     assert interrupter.count > 5
 
 

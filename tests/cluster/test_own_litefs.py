@@ -126,6 +126,7 @@ def test_a_lease_without_a_host_name(make_cluster: MakeCluster, is_listed: bool)
     for node in (primary, replica):
         # With this MAX_LAG, the lag does not show that the replica is disconnected.
         node.litefs |= (node.listed if is_listed else {}) | {"METRICS": {}, "MAX_LAG": 3600}
+        node.litefs["READS"] = ["/admin/*"]  # each node shows its own view of the cluster
     cluster.start()
     admin = Visitor()
     admin.get(replica, "/admin/login/")

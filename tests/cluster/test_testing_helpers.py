@@ -51,8 +51,9 @@ def simulated_arguments(signal: Signal) -> str:
 def test_real_nodes(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (tmp_path / "receivers.py").write_text(RECEIVERS)
     django = {"ROOT_URLCONF": helper_views.__name__, "MORE_APPS": ["receivers"]}
-    django["EMAIL_BACKEND"] = "django.core.mail.backends.console.EmailBackend"
-    cluster = make_cluster(2, server="gunicorn", django=django, WRITES=helper_views.WRITES, LEASE_TTL=LONG_LEASE)
+    cluster = make_cluster(
+        2, server="gunicorn", django=django, READS=helper_views.READS, WRITES=helper_views.WRITES, LEASE_TTL=LONG_LEASE
+    )
     for node in cluster.nodes:
         node.environment["PYTHONPATH"] += f":{tmp_path}"
     cluster.start()
@@ -70,7 +71,6 @@ def test_real_nodes(make_cluster: MakeCluster, tmp_path: Path) -> None:
     for case, (number, text) in found.items():
         roles = [line.split()[-2] for node in (replica, primary) for line in node.found(f"RUN case{number} ")]
         assert (roles, text, tags.count(f"case{number}")) == helper_views.EXPECTED[case], case
-    assert len(primary.found("Subject: case") + replica.found("Subject: case")) == 1
 
     for name in NAMES:
         line = (primary if name == "became_primary" else replica).wait_for_line(f"SIGNAL {name} ")

@@ -109,12 +109,16 @@ def web_server(server: str, address: str, *, workers: int = 1, threads: int = 8)
     """Return the command that serves the project at HOST:PORT.
 
     `server` is "gunicorn", "uvicorn", "runserver", or "wsgi" or "asgi" for gunicorn with a worker of this package.
+    "sockets" is "asgi" with the consumers of project/sockets.py.
     """
     if server == "runserver":
         return [sys.executable, "-m", "django", "runserver", "--noreload", address]
     options = [f"--bind={address}", f"--workers={workers}", f"--threads={threads}", "--no-control-socket"]
     if server == "gunicorn":
         return [sys.executable, "-m", "gunicorn", "django.core.wsgi:get_wsgi_application()", *options]
+    if server == "sockets":
+        options.append("--worker-class=litefs_django.server.asgi.Worker")
+        return [sys.executable, "-m", "gunicorn", "tests.support.project.sockets:get_application()", *options]
     if server in ("wsgi", "asgi"):
         options.append(f"--worker-class=litefs_django.server.{server}.Worker")
         return [sys.executable, "-m", "gunicorn", f"django.core.{server}:get_{server}_application()", *options]

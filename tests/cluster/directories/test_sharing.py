@@ -18,10 +18,13 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
+from litefs_django._litefs.system.node_file import NOT_WAITING
 from litefs_django.directories.database import NAME
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
 from tests.support.cluster import Cluster
 from tests.support.node import Node
+from tests.support.pages import POSITION_SIGNER
 from tests.support.visitor import Visitor
 
 
@@ -70,7 +73,8 @@ def test_a_visitor_sees_their_own_change_on_a_node_that_lags(nodes: Cluster) -> 
     with lagging(behind):
         visitor.get(nodes.standby, "/disk/note/a.txt?text=new")
         assert visitor.get(behind, "/disk/show/a.txt").body == b"new"
-        assert Visitor().get(behind, "/disk/show/a.txt").body == b"old"
+        behind.wait_for(lambda: behind.node_file.waiting_since() > NOT_WAITING, "the replica has received the change")
+        assert Visitor().get(behind, "/disk/show/a.txt").body == b"new"
 
 
 @pytest.mark.slow
@@ -95,8 +99,13 @@ def test_a_replica_shows_its_changes_while_a_read_blocks_replication(nodes: Clus
     visitor = Visitor()
     with lagging(behind):
         position = behind.position(NAME)
+        assert visitor.get(behind, "/disk/note/new?text=first").text == behind.name
+        cookie = POSITION_SIGNER.unsign_object(visitor.cookies["litefs_position"])
+        assert position is not None
+        assert cookie[DIRECTORIES_DATABASE.alias] > position.txid, "the cookie has the change"
         (media / "deleted").unlink()
-        assert Visitor().get(behind, "/disk/count/?name=deleted").text == "0", "the storage reads without the mount"
+        exists = "from django.core.files.storage import default_storage; print(default_storage.exists('deleted'))"
+        assert behind.succeed("shell", "-v0", "-c", exists) == "False\n", "the storage reads without the mount"
         (media / "new").write_bytes(content)
         assert (media / "new").read_bytes() == content
         (media / "current").rename(media / "last")
@@ -106,8 +115,7 @@ def test_a_replica_shows_its_changes_while_a_read_blocks_replication(nodes: Clus
             with (node.media / "log").open("a") as file:
                 file.write(f"{node.name} ")
         assert sorted(os.listdir(media)) == ["current", "last", "log", "new"]
-        assert visitor.get(behind, "/disk/note/new?text=newer").text == behind.name
-        assert visitor.get(behind, "/disk/note/other?text=1").text == nodes.primary.name, "the cookie has the change"
+        assert visitor.get(behind, "/disk/note/other?text=1").text == nodes.primary.name
         assert behind.position(NAME) == position
     assert seen(nodes, "log") == [f"{behind.name} {nodes.primary.name} {behind.name} ".encode()] * 3
     assert shared_mounts.backlog_txid(behind.settings.run_path) == 0

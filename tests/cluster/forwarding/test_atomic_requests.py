@@ -1,4 +1,4 @@
-"""With ATOMIC_REQUESTS, GET requests neither wait for the writer lock nor delay replication.
+"""With ATOMIC_REQUESTS, the views in READS neither wait for the writer lock nor delay replication.
 
 If such a request writes after all, it runs again.
 """
@@ -17,16 +17,18 @@ from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import DATABASE
 from tests.support.pages import add_author, authors, held, ran_on
-from tests.support.variants import uvicorn_is_slow
+from tests.support.plain import write
+from tests.support.variants import uvicorn_is_exhaustive
 from tests.support.visitor import Visitor
 
-pytestmark = uvicorn_is_slow
+pytestmark = uvicorn_is_exhaustive
 
 
 @pytest.fixture
 def site(shared_cluster: MakeCluster, server: str) -> Cluster:
     django = {"PAGES": "all", "DATABASE": {"ATOMIC_REQUESTS": True}, "SECOND_DATABASE": True}
-    litefs = {"LEASE_TTL": LONG_LEASE, "FORWARDING_TIMEOUT": 10, "READ_YOUR_WRITES_TIMEOUT": 10}
+    django["ROOT_URLCONF"] = "tests.support.project.reads_views"
+    litefs = {"LEASE_TTL": LONG_LEASE, "FORWARDING_TIMEOUT": 10, "READ_YOUR_WRITES_TIMEOUT": 10, "READS": ["*"]}
     return shared_cluster(witnesses=1, server=server, django=django, **litefs)
 
 
@@ -87,18 +89,19 @@ def test_get_that_writes_after_another_commit(site: Cluster) -> None:
     assert ran_on(reply.result()) == primary.name
     assert len(primary.found("ran held")) == 2
     assert authors(primary) == ["after", "held", "other"]
-    assert [line for line in primary.logged() if "wrote to the database in a GET request" not in line] == []
+    assert [line for line in primary.logged() if "has tried to write" not in line] == []
 
 
 @pytest.mark.slow
 def test_get_that_writes_before_view(site: Cluster) -> None:
-    """The request cannot run again, so a view that has written before takes the writer lock at its first query."""
-    assert site.primary.fetch("GET", "/begun/plain/?name=first&until=/").status == 200
-    writer_lock = FileLock(writer_lock_path(site.primary.run_path, DATABASE))
-    with held(site.primary, "GET", "/begun/plain/?before=before") as reply, closing(writer_lock):
-        assert not writer_lock.acquire(0)
-    assert reply.result().status == 200
-    assert authors(site.primary) == ["before", "first", "held"]
+    """The request cannot run again, so an outdated snapshot fails it, as with Django's backend."""
+    primary = site.primary
+    assert primary.fetch("GET", "/begun/plain/?name=first&before=early&until=/").status == 200
+    with held(primary, "GET", "/begun/plain/?before=before") as reply:
+        write(primary, "INSERT INTO cluster_author (name) VALUES ('other')")
+    assert reply.result().status == 500
+    assert len(primary.found("ran held")) == 1
+    assert authors(primary) == ["before", "early", "first", "other"]
 
 
 @pytest.mark.slow

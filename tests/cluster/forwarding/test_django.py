@@ -75,7 +75,7 @@ def test_csrf_token_and_origin(site: Cluster) -> None:
     ],
 )
 def test_session_engines(cluster: Cluster, serve: Serve, server: str, engine: str, tmp_path: Path) -> None:
-    """Sessions outside the database do not forward requests. The nodes share the files here."""
+    """Sessions outside the database do not forward the views in READS. The nodes share the files here."""
     path = f"{tmp_path}/sessions"
     settings = {
         "SESSION_ENGINE": f"django.contrib.sessions.backends.{engine}",
@@ -84,7 +84,7 @@ def test_session_engines(cluster: Cluster, serve: Serve, server: str, engine: st
         },
         "SESSION_FILE_PATH": str(tmp_path),
     }
-    serve(server, django=settings)
+    serve(server, django=settings, READS=["*"])
     browser = Visitor()
     for count, node in enumerate([cluster.replica, cluster.primary, cluster.replica], 1):
         reply = browser.get(node, "/session/")
@@ -95,8 +95,8 @@ def test_session_engines(cluster: Cluster, serve: Serve, server: str, engine: st
 @uvicorn_is_exhaustive
 @pytest.mark.slow
 def test_session_save_every_request(cluster: Cluster, serve: Serve, server: str) -> None:
-    """Each request with a session goes to the primary before its view runs."""
-    serve(server, django={"SESSION_SAVE_EVERY_REQUEST": True})
+    """Each request with a session goes to the primary before its view runs, whatever READS says."""
+    serve(server, django={"SESSION_SAVE_EVERY_REQUEST": True}, READS=["*"])
     browser = Visitor()
     assert browser.get(cluster.replica, "/session/").status == 200
     assert ran_on(browser.get(cluster.replica, "/mail/?to=ada")) == cluster.primary.name
@@ -106,7 +106,7 @@ def test_session_save_every_request(cluster: Cluster, serve: Serve, server: str)
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", OTHER_ENGINES)
 def test_engines_that_extend_ours(cluster: Cluster, serve: Serve, engine: str) -> None:
-    serve("gunicorn", django={"DATABASE": {"ENGINE": engine, "ATOMIC_REQUESTS": True}})
+    serve("gunicorn", django={"DATABASE": {"ENGINE": engine, "ATOMIC_REQUESTS": True}}, READS=["*"])
     assert cluster.replica.fetch("GET", "/authors/").json == {"node": cluster.replica.name, "names": []}
     assert cluster.replica.fetch("GET", "/write/plain/?name=ada").json["node"] == cluster.primary.name
     cluster.wait_equal()

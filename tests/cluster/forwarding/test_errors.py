@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.fixtures import Serve
-from tests.support.pages import add_author, assert_not_saved, held
+from tests.support.pages import add_author, assert_not_saved, authors, held
 from tests.support.variants import uvicorn_is_slow
 
 pytestmark = uvicorn_is_slow
@@ -29,14 +29,18 @@ def test_wait_for_application_server(cluster: Cluster, serve: Serve, server: str
 
 @pytest.mark.slow
 def test_primary_does_not_respond(cluster: Cluster, serve: Serve, server: str) -> None:
+    """The first request has begun. The server has only the head of the second one, which so can never begin."""
     serve(server, FORWARDING_TIMEOUT=1)
     primary, replica = cluster.primary, cluster.replica
-    with primary.paused("application"):
-        reply = replica.fetch("POST", "/who/?token=private", b"perhaps")
+    with held(replica, "POST", "/delayed/read/?token=private", on=primary) as begun, primary.paused("application"):
+        reply = begun.result()
+        assert_not_saved(add_author(replica, "never"))
+    assert add_author(primary, "later").status == 200
+    assert authors(primary) == ["later"]
     assert (reply.status, reply.get("Retry-After")) == (504, None)
     assert "may or may not have been saved" in reply.text
     message, *_ = [line for line in replica.logged() if "litefs_django" in line]
-    assert message.startswith(f"LOG WARNING litefs_django.forwarding POST /who/ was sent to {primary.name!r}")
+    assert message.startswith(f"LOG WARNING litefs_django.forwarding POST /delayed/read/ was sent to {primary.name!r}")
     assert "private" not in replica.output()
 
 

@@ -16,7 +16,7 @@ def test_post_is_forwarded(site: Cluster) -> None:
     assert authors(site.primary) == ["node1", "node2", "node3"]
 
 
-def test_get_is_not_forwarded(site: Cluster) -> None:
+def test_a_page_in_reads_is_not_forwarded(site: Cluster) -> None:
     for node in site.nodes:
         assert node.fetch("GET", "/authors/").json["node"] == node.name
 

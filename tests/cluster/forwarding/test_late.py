@@ -1,4 +1,4 @@
-"""GET requests that write: they begin on a replica and run again on the primary."""
+"""Views in READS that write: they begin on a replica and start again on the primary."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.pages import authors, ran_on
 from tests.support.project import views
 from tests.support.visitor import Visitor
 
-RESTARTED = "wrote to the database in a GET request"
+RESTARTED = "has tried to write"
 ALL_HOW = [f"/write/{how}/" for how in views.HOW] + [f"/awrite/{how}/" for how in views.ASYNC_HOW] + ["/template/"]
 
 
@@ -34,13 +34,13 @@ def test_other_middleware_sees_a_response(site: Cluster, path: str) -> None:
     assert authors(site.primary) == ["ada", "bob"]
 
 
-def test_a_view_that_always_writes_is_remembered(site: Cluster) -> None:
-    for number in range(10):
-        assert site.replica.fetch("GET", f"/mail/?to=writer&name=mail{number}").json["node"] == site.primary.name
-    assert site.primary.output().count("mail to writer") == 10
-    assert site.replica.output().count("mail to writer") == 1
-    nodes = [site.replica.fetch("GET", "/mail/?to=reader").json["node"] for _ in range(10)]
-    assert nodes.count(site.primary.name) == 1
+def test_a_view_starts_on_the_replica_each_time(site: Cluster) -> None:
+    """No earlier request changes where a view runs."""
+    for number in range(3):
+        assert ran_on(site.replica.fetch("GET", f"/mail/?to=writer&name=mail{number}")) == site.primary.name
+    assert [len(node.found("mail to writer")) for node in (site.primary, site.replica)] == [3, 3]
+    site.wait_equal()
+    assert ran_on(site.replica.fetch("GET", "/mail/?to=reader")) == site.replica.name
 
 
 def test_paths_in_writes_setting(site: Cluster) -> None:
@@ -48,14 +48,6 @@ def test_paths_in_writes_setting(site: Cluster) -> None:
         assert site.replica.fetch("GET", f"{path}?name=told").json["node"] == site.primary.name
     assert site.replica.fetch("GET", "/told/b/?name=y").json["node"] == site.replica.name
     assert "ran told" not in site.replica.output()
-
-
-@pytest.mark.parametrize(("how", "hooks"), [("on_commit", 2), ("hook_first", 1)])
-def test_on_commit_hooks_run_once(site: Cluster, how: str, hooks: int) -> None:
-    """The replica commits a transaction that only reads before the first write fails."""
-    assert site.replica.fetch("GET", f"/write/{how}/?name=ada").status == 200
-    site.wait_for(lambda: sum(len(node.found("hook ada")) for node in site.nodes) == hooks, "the hooks have run")
-    assert not site.primary.found("hook ada")
 
 
 def test_session(site: Cluster) -> None:
@@ -117,4 +109,4 @@ def test_view_is_logged_once(site: Cluster) -> None:
         assert ran_on(site.replica.fetch("GET", f"/told/once/?name={number}&write=1")) == site.primary.name
     (line,) = site.replica.found(f"told {RESTARTED}")
     assert "INFO" in line
-    assert 'LITEFS["WRITES"]' in line
+    assert 'LITEFS["READS"]' in line

@@ -25,12 +25,12 @@ ERROR = "Internal Server Error: /broken/"
 
 @pytest.mark.slow
 def test_errors_of_a_replica(cluster: Cluster, serve: Serve) -> None:
-    """The primary stores them. Without it, they are in the log of the replica, and visitors get the usual page."""
+    """The primary stores those of a view in READS. Without it, they are in the log of the replica."""
     replica = cluster.replica
-    serve("gunicorn", replica, django={"LOGGING": LOGGING}, FORWARDING_TIMEOUT=0.2)
+    serve("gunicorn", replica, django={"LOGGING": LOGGING}, READS=["*"], FORWARDING_TIMEOUT=0.2)
     assert replica.fetch("GET", "/broken/").status == 503
     assert f"LOG ERROR django.request {ERROR}" in replica.logged()
-    serve("gunicorn", django={"LOGGING": LOGGING})
+    serve("gunicorn", django={"LOGGING": LOGGING}, READS=["*"])
     assert replica.fetch("GET", "/broken/").status == 500
     cluster.wait_equal()
     assert authors(replica).count(ERROR) == 1

@@ -11,12 +11,17 @@ from tests.support.fixtures import Serve
 from tests.support.pages import add_author, authors
 from tests.support.variants import uvicorn_is_exhaustive
 
-PATHS = [("POST", "/post/"), ("GET", "/write/plain/?name=a%2Fb&x=%e4"), ("GET", "/marked/?name=a%2Fb&x=%e4")]
+PATHS = [
+    ("POST", "/post/"),
+    ("GET", "/who/"),
+    ("GET", "/write/plain/?name=a%2Fb&x=%e4"),
+    ("GET", "/marked/?name=a%2Fb&x=%e4"),
+]
 
 
 @pytest.mark.slow
 def test_redirect(cluster: Cluster, serve: Serve, server: str) -> None:
-    serve(server, django={"SESSION_COOKIE_DOMAIN": "example.com"}, FORWARDING="redirect")
+    serve(server, django={"SESSION_COOKIE_DOMAIN": "example.com"}, FORWARDING="redirect", READS=["/write/*"])
     for method, path in PATHS:
         reply = cluster.replica.fetch(method, path, b"name=never" if method == "POST" else None)
         assert (reply.status, reply.body) == (307, b"")
@@ -36,7 +41,7 @@ def test_redirect(cluster: Cluster, serve: Serve, server: str) -> None:
 @uvicorn_is_exhaustive
 @pytest.mark.slow
 def test_replay(cluster: Cluster, serve: Serve, server: str) -> None:
-    serve(server, cluster.replica, FORWARDING="replay")
+    serve(server, cluster.replica, FORWARDING="replay", READS=["/write/*"])
     for method, path in PATHS:
         reply = cluster.replica.fetch(method, path, b"name=never" if method == "POST" else None)
         assert reply.get("fly-replay") == f"instance={cluster.primary.name}"

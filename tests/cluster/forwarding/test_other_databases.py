@@ -1,4 +1,4 @@
-"""Requests that also use a database that is not on LiteFS."""
+"""Views in READS that also use a database that is not on LiteFS."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.variants import uvicorn_is_slow
 
 @uvicorn_is_slow
 def test_only_a_commit_prevents_forwarding(cluster: Cluster, serve: Serve, server: str) -> None:
-    serve(server, django={"OTHER_DATABASE": True, "ROOT_URLCONF": "tests.support.project.other_views"})
+    serve(server, django={"OTHER_DATABASE": True, "ROOT_URLCONF": "tests.support.project.other_views"}, READS=["*"])
     primary, replica = cluster.primary, cluster.replica
     for node in (primary, replica):
         assert node.fetch("GET", "/create/").status == 200

@@ -14,6 +14,7 @@ from tests.support.pages import assert_not_saved, authors, cookie_ahead, ran_on
 from tests.support.plain import select, write
 from tests.support.variants import uvicorn_is_slow
 
+URLS = "tests.support.project.reads_views"
 MIDDLEWARE = [
     "litefs_django.forwarding.read_only.ReadOnlyMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -22,9 +23,6 @@ WRITING = [
     *(f"/write/{how}/?name=new" for how in ("plain", "swallowed", "swallowed_wholly", "on_commit")),
     "/template/?name=new",
     "/session/",
-    "/marked/?name=new",
-    "/ping/?code=0123456789abcdefgh&state=1",
-    "/litefs/liveness",
 ]
 
 
@@ -42,7 +40,12 @@ def test_reads_are_answered_and_writes_wait(
         Path(f"{path}-pos").write_text(str(node.position()))
         write(node, "UPDATE cluster_author SET name = 'migrated'")
         database["LITEFS_COPY"] = str(path)
-    serve(server, node, django={"MIDDLEWARE": MIDDLEWARE, "DATABASE": database}, READ_YOUR_WRITES_TIMEOUT=0.1)
+    serve(
+        server,
+        node,
+        django={"MIDDLEWARE": MIDDLEWARE, "DATABASE": database, "ROOT_URLCONF": URLS},
+        READ_YOUR_WRITES_TIMEOUT=0.1,
+    )
 
     assert authors(node) == ["old"]
     assert ran_on(node.fetch("POST", "/search/?name=", b"")) == node.name
@@ -52,8 +55,14 @@ def test_reads_are_answered_and_writes_wait(
     for reply in (
         node.fetch("POST", "/post/", {"name": "new"}),
         node.fetch("GET", "/authors/", None, [cookie_ahead()]),
-        *(node.fetch("GET", each) for each in [*WRITING, *raw_writes]),
+        node.fetch("GET", "/marked/?name=new"),
+        node.fetch("GET", "/litefs/liveness"),
     ):
         assert_not_saved(reply)
         assert reply.get(MUST_WAIT)
+    # These views have started, so nothing may invite a second start.
+    for page in [*WRITING, *raw_writes]:
+        reply = node.fetch("GET", page)
+        assert (reply.status, reply.get("Retry-After"), reply.get(MUST_WAIT)) == (503, None, None), page
+        assert "<h1>Read-only</h1>" in reply.text
     assert select(path, "SELECT name FROM cluster_author") == ["old"]

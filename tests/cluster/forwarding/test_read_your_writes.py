@@ -10,6 +10,7 @@ from itertools import product
 
 import pytest
 
+from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Reply
 from tests.support.fixtures import Serve
@@ -73,17 +74,16 @@ def test_same_site_and_secure(cluster: Cluster, serve: Serve, server: str, same_
 
 @uvicorn_is_slow
 def test_replica_without_replication(cluster: Cluster, serve: Serve, server: str) -> None:
-    """The primary responds instead or, if it cannot, the replica."""
-    serve(server, READ_YOUR_WRITES_TIMEOUT=0.1)
+    """The primary responds instead, also to other visitors: the replica has received a write that it cannot apply."""
+    serve(server, READS=["*"], READ_YOUR_WRITES_TIMEOUT=0.1)
     primary, replica, browser = cluster.primary, cluster.replica, Visitor()
     # An open read transaction prevents LiteFS from applying transactions on that node.
     with held(replica, "GET", "/delayed/transaction/") as reading:
         assert browser.post(replica, "/post/", {"name": "mine"}).status == 200
-        assert browser.get(replica, "/has/?name=mine").json == {"node": primary.name, "has": True}
-        # Another browser does not wait.
-        assert Visitor().get(replica, "/has/?name=mine").json == {"node": replica.name, "has": False}
-        primary.kill_server()
-        assert browser.get(replica, "/has/?name=mine").json == {"node": replica.name, "has": False}
+        expected = {"node": primary.name, "has": True}
+        assert browser.get(replica, "/has/?name=mine").json == expected
+        replica.wait_for(lambda: replica.node_file.waiting_since() > NOT_WAITING, "the replica has received the write")
+        assert Visitor().get(replica, "/has/?name=mine").json == expected
     assert ran_on(reading.result()) == replica.name
 
 
@@ -100,15 +100,13 @@ def test_unreachable_position(site: Cluster) -> None:
 @uvicorn_is_exhaustive
 @pytest.mark.slow
 def test_get_does_not_write_twice(cluster: Cluster, serve: Serve, server: str) -> None:
-    """The primary did not respond in time. The view then writes on the replica, which may only ask the primary."""
-    serve(server, READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
+    """The primary did not respond in time, and may still run the view. So no node starts it again."""
+    serve(server, READS=["*"], READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
     primary = cluster.primary
-    with held(cluster.replica, "GET", "/begun/plain/", headers=[cookie_ahead()]) as waiting:
-        primary.wait_for_line("ran held")
-    reply = waiting.result()
-    # The answer depends on whether the primary's view has committed by then.
-    assert (reply.status, reply.get("Retry-After")) in [(502, None), (504, None)]
-    assert len(primary.found("ran held")) == 1
+    with held(cluster.replica, "GET", "/begun/plain/", on=primary, headers=[cookie_ahead()]) as waiting:
+        reply = waiting.result()
+    assert (reply.status, reply.get("Retry-After")) == (504, None)
+    assert [len(node.found("ran held")) for node in (primary, cluster.replica)] == [1, 0]
     primary.wait_for(lambda: authors(primary) == ["held"], "the primary has written")
 
 

@@ -1,4 +1,4 @@
-"""Writes at each point of a request's life, and stale responses. The site is `project/cycle_views.py`."""
+"""Views in READS that write at each point of a request's life. The site is `project/cycle_views.py`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ DJANGO: dict[str, Any] = {
     "PAGES": "all",
     "ROOT_URLCONF": VIEWS,
     "ALLOWED_HOSTS": ["*"],  # AsyncClient always names "testserver"
-    "CACHES": {"default": {"BACKEND": f"{VIEWS}.SharedCache"}},
-    "EMAIL_BACKEND": "django.core.mail.backends.console.EmailBackend",
 }
 LOGGING = {
     "version": 1,
@@ -35,7 +33,11 @@ LOGGING = {
 @pytest.fixture
 def site(shared_cluster: MakeCluster, server: str) -> Cluster:
     django = DJANGO | {"DATABASE": {"ATOMIC_REQUESTS": True}, "SESSION_SAVE_EVERY_REQUEST": True}
-    return shared_cluster(witnesses=1, server=server, django=django, LEASE_TTL=LONG_LEASE)
+    site = shared_cluster(witnesses=1, server=server, django=django, READS=["*"], LEASE_TTL=LONG_LEASE)
+    # The first request imports the views, which connect the receivers.
+    for node in site.answering:
+        assert node.fetch("GET", "/ping/").status == 200
+    return site
 
 
 @pytest.mark.slow
@@ -53,33 +55,26 @@ def test_writes_in_request_started(site: Cluster, point: str) -> None:
 
 @pytest.mark.slow
 @uvicorn_is_slow
-def test_request_started_writes_once_if_the_view_starts_again(site: Cluster) -> None:
-    with held(site.primary, "GET", "/waits/?at_start=started&reads_first&writes") as reply:
-        assert add_author(site.primary, "other").status == 200
-    assert reply.result().status == 200
-    assert len(site.primary.found("ran held")) == 2
-    assert authors(site.primary) == ["held", "other", "started"]
+def test_a_view_does_not_start_again_after_request_started_has_written(site: Cluster) -> None:
+    """Another commit has outdated its snapshot, so it fails, as with Django's backend."""
+    primary = site.primary
+    with held(primary, "GET", "/waits/?at_start=started&reads_first&writes") as reply:
+        assert add_author(primary, "other").status == 200
+    assert reply.result().status == 500
+    assert len(primary.found("ran held")) == 1
+    assert authors(primary) == ["other", "started"]
 
 
 @pytest.mark.slow
 @uvicorn_is_slow
 def test_writes_after_the_response_has_begun(site: Cluster) -> None:
-    """The replica drops the first one, and then forwards the view."""
+    """They fail, because the request can no longer go to the primary."""
     primary, replica = site.primary, site.replica
-    remembered = replica.run_path / "long_views"
-    try:
-        assert ran_on(replica.fetch("GET", "/who/?at_finish=first")) == replica.name
-        replica.wait_for_line("GET /who/: dropped a write of tests.support.project.cycle_views.write_at_finish")
-        replica.wait_for(lambda: remembered.exists() and "who" in remembered.read_text(), "it is remembered")
-        assert ran_on(replica.fetch("GET", "/who/?at_finish=second")) == primary.name
-        primary.wait_for(lambda: authors(primary) == ["second"], "the primary has written")
-        with pytest.raises(HTTPException):
-            replica.fetch("GET", "/stream/")
-        assert replica.fetch("GET", "/stream/").text == "begun ended"
-    finally:
-        remembered.unlink(missing_ok=True)
-    assert len(replica.found("dropped a write")) == 1
-    assert authors(primary) == ["second", "streamed"]
+    assert ran_on(replica.fetch("GET", "/who/?at_finish=first")) == replica.name
+    replica.wait_for_line("write_at_finish cannot write in request_finished on a replica")
+    with pytest.raises(HTTPException):
+        replica.fetch("GET", "/stream/")
+    assert authors(primary) == []
 
 
 @pytest.mark.slow
@@ -107,7 +102,7 @@ def test_only_the_visitors_own_request_is_forwarded(site: Cluster) -> None:
 
 @pytest.mark.slow
 def test_a_dead_thread_is_a_problem_until_its_process_ends(start_cluster: MakeCluster) -> None:
-    replica = start_cluster(2, election="static", server="gunicorn", django=DJANGO).replica
+    replica = start_cluster(2, election="static", server="gunicorn", django=DJANGO, READS=["*"]).replica
     assert ran_on(replica.fetch("GET", "/threads/")) == replica.name
     replica.wait_for(lambda: "thread 'careless' has died" in problems(replica), "the status has the problem")
     assert "careful" not in problems(replica)
@@ -116,27 +111,15 @@ def test_a_dead_thread_is_a_problem_until_its_process_ends(start_cluster: MakeCl
 
 
 @pytest.mark.slow
-@uvicorn_is_slow
-def test_mail_is_not_sent_twice(site: Cluster) -> None:
-    assert site.replica.fetch("GET", "/mails/").status == 200
-    site.replica.wait_for(lambda: len(site.replica.found("Subject: Your order")) == 2, "both mails are sent")
-    assert authors(site.primary) == ["notified"]
-    assert not site.primary.found("Subject: Your order")
-    code = site.replica.fetch("GET", "/code/").json["code"]
-    site.primary.wait_for_line(f"Subject: Your code: {code}")
-    assert not site.replica.found("Subject: Your code")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("query", ["", "after=after", "before=before", "code=10115&state=NY"])
+@pytest.mark.parametrize("query", ["", "after=after", "before=before"])
 @uvicorn_is_slow
 def test_a_forwarded_page_that_reads_blocks_no_writer(site: Cluster, query: str) -> None:
-    """Its session is saved, its middleware writes, or it looks like the callback of a login."""
+    """Its session is saved, or its middleware writes."""
     visitor = Visitor()
     if not query:
         visitor.get(site.primary, "/session/")
     node = site.primary if query.startswith("after") else site.replica
-    with held(node, "GET", f"/report/?reads_first&{query}", visitor=visitor, on=site.primary) as reply:
+    with held(node, "GET", f"/waits/?reads_first&{query}", visitor=visitor, on=site.primary) as reply:
         assert add_author(site.primary, "other").status == 200
     assert ran_on(reply.result()) == site.primary.name
 
@@ -160,9 +143,9 @@ def test_a_form_takes_the_writer_lock_at_its_first_query(site: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["gunicorn", "uvicorn"])
-def test_hooks_children_logs_and_stale_pages(cluster: Cluster, serve: Serve, server: str) -> None:
+def test_hooks_children_and_logs(cluster: Cluster, serve: Serve, server: str) -> None:
     """One test, because it ends without the primary's server."""
-    serve(server, django=DJANGO | {"LOGGING": LOGGING}, READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
+    serve(server, django=DJANGO | {"LOGGING": LOGGING}, READS=["*"], FORWARDING_TIMEOUT=1)
     primary, replica = cluster.primary, cluster.replica
     assert replica.fetch("GET", "/hooks/").json == {"node": replica.name, "order": ["hook", "after"]}
 
@@ -171,35 +154,12 @@ def test_hooks_children_logs_and_stale_pages(cluster: Cluster, serve: Serve, ser
     replica.wait_for_line("child: NotPrimaryError")
 
     assert [replica.fetch("GET", path).status for path in ("/missing/", "/broken/")] == [404, 500]
-    assert authors(primary) == ["Internal Server Error: /broken/", "Not Found: /missing/", "child saw 0"]
+    assert authors(primary) == ["Internal Server Error: /broken/", "child saw 0"]
+    # Django logs a 404 after the middleware, when the request can no longer go to the primary.
+    assert replica.found("Not Found: GET /missing/ (a log handler has failed: ")
 
-    cluster.wait_equal()
-    visitor = Visitor()
-    with held(replica, "GET", "/delayed/transaction/"):
-        assert visitor.post(primary, "/post/", {"name": "mine"}).status == 200
-        replica.wait_for(lambda: replica.fetch("GET", "/lasting/").get("Cache-Control") == "no-store", "it lags")
-        assert ran_on(replica.fetch("GET", "/lasting/?store")) == primary.name
-        primary.kill_server()
-        primary.wait_for(lambda: not primary.is_ready(), "the primary's server has ended")
-        stale = visitor.get(replica, "/lasting/?store")
-        assert ran_on(stale) == replica.name
-        assert [cookie.partition("=")[0] for cookie in stale.all("Set-Cookie")] == ["csrftoken"]
-        assert (stale.get("Cache-Control"), stale.get("ETag")) == ("no-store", None)
-    cluster.wait_equal()
-    replica.wait_for(lambda: replica.fetch("GET", "/lasting/").get("ETag"), "it no longer lags")
-    fresh = visitor.get(replica, "/lasting/")
-    assert fresh.json == {"node": replica.name, "cached": None}
-    assert len(fresh.all("Set-Cookie")) == 2
-
+    primary.kill_server()
+    primary.wait_for(lambda: not primary.is_ready(), "the primary's server has ended")
     assert replica.fetch("GET", "/missing/").status == 404
     assert replica.fetch("POST", "/post/", {"name": "never"}).status == 503
     replica.wait_for_line("Service Unavailable: POST /post/ (a log handler has failed: ")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("server", ["gunicorn"])
-def test_a_redirect_comes_before_any_hook(cluster: Cluster, serve: Serve, server: str) -> None:
-    """The primary could not learn that the hook has run."""
-    serve(server, cluster.replica, FORWARDING="redirect")
-    assert cluster.replica.fetch("GET", "/write/on_commit/?name=ada").status == 307
-    assert not cluster.replica.found("hook ada")

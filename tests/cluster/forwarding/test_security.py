@@ -11,6 +11,7 @@ import pytest
 
 from litefs_django.forwarding.envelope import seal
 from litefs_django.forwarding.headers import request_headers
+from litefs_django.forwarding.original_request import Note
 from litefs_django.forwarding.signing import HOP, REFUSAL, Hop, SignedParts, Signer, expiry
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Headers, Reply
@@ -52,6 +53,7 @@ def hop(
 def parts_of(node: Node, target: str, headers: Headers) -> SignedParts:
     host = dict(headers).get("Host", f"127.0.0.1:{node.port}")
     variables = {"SERVER_NAME": "127.0.0.1", "SERVER_PORT": str(node.port), "SCRIPT_NAME": "", "PATH": target}
+    variables["litefs_django.notes"] = str(Note.STARTS_ONCE.value)
     signed = request_headers(list(headers))
     return SignedParts(method="POST", target=target, host=host, headers=signed, variables=variables)
 

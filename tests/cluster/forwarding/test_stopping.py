@@ -48,9 +48,9 @@ def test_visitors_of_other_nodes_get_no_errors(start_cluster: MakeCluster, serve
 
 
 def test_promote_between_two_commits_of_a_request(site: Cluster) -> None:
-    """The request ends before the primary changes: it could neither continue nor run again."""
+    """The page ends before the primary changes: it could neither continue nor run again."""
     primary = site.primary
-    with ThreadPoolExecutor() as threads, held(primary, "POST", "/twice/") as reply:
+    with ThreadPoolExecutor() as threads, held(primary, "GET", "/twice/") as reply:
         promotion = threads.submit(site.replica.run_command, "litefs_promote")
         primary.wait_for_line("waiting for requests that have saved a part of their changes")
     assert reply.result().status == 200

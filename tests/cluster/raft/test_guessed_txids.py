@@ -39,7 +39,7 @@ class Reader:
     def __init__(self, cluster: Cluster, connection: DatabaseWrapper, directory: Path) -> None:
         file = connection.database_file
         self.connection = connection
-        with RequestState(None).as_current() as self.request:
+        with RequestState(HttpRequest(), may_answer_saved=True).as_current() as self.request:
             connection.cursor().execute(INSERT)
         with closing(sqlite3.connect(file.path, isolation_level=None)) as other:
             other.execute(INSERT)
@@ -101,5 +101,5 @@ def test_the_cookie_includes_later_commits(reader: Reader, monkeypatch: pytest.M
     file = reader.connection.database_file
     response = HttpResponse()
     cookie = read_your_writes.PositionCookie(HttpRequest(), file.settings)
-    run_steps(cookie.update(response, reader.request), Mock())
+    run_steps(cookie.update(response, reader.request, covers_reads=True), Mock())
     assert read_your_writes._parse(response[read_your_writes.HEADER])[file.alias] == reader.txid

@@ -39,9 +39,11 @@ def test_a_row_that_the_standby_never_gets_is_not_reported(strict_pair: Cluster)
     with ThreadPoolExecutor() as pool, strict_pair.standby.paused("lease"):
         first = pool.submit(register, primary, "POST", "7")
         wait_until_visible(primary)
-        assert register(primary, "GET") == (200, 7)
-        assert register(primary, "POST") == (503, None)
-        assert first.result() == (500, None)
+        second = pool.submit(register, primary, "POST")
+        assert register(primary, "GET") == (200, 7), "the site stays readable"
+        # It gets the 503 if the primary refuses writes before the view has started.
+        assert second.result() in [(503, None), (504, None)]
+        assert first.result() == (504, None)
     primary.wait_for(primary.has_standby, "the standby is back")
     assert register(primary, "POST") == (200, 7)
 
@@ -83,15 +85,15 @@ def test_running_commits_and_changes_of_the_primary(strict_pair: Cluster, start_
         reads.are_received()
 
 
-@pytest.mark.parametrize("is_write", [False, True])
-def test_reads_on_a_former_primary(pair: Cluster, is_write: bool) -> None:
-    """A GET request may have written to another database. Only a write request can have begun on the primary."""
+@pytest.mark.parametrize("began_on_primary", [False, True])
+def test_reads_on_a_former_primary(pair: Cluster, began_on_primary: bool) -> None:
+    """A view in READS may have written to another database, but has read nothing that a standby could lack."""
     replica = pair.replica
-    request = None if is_write else HttpRequest()
-    with closing(open_connection(replica)) as connection, RequestState(request).as_current() as state:
+    request = RequestState(HttpRequest(), may_answer_saved=began_on_primary)
+    with closing(open_connection(replica)) as connection, request.as_current() as state:
         state.has_written = True
         connection.cursor().execute("SELECT 1")
-        assert bool(state.reads) is is_write
+        assert bool(state.reads) is began_on_primary
 
 
 @pytest.mark.exhaustive
@@ -132,7 +134,7 @@ def test_commands_that_find_their_work_done(
     primary = strict_pair.primary
     monkeypatch.setitem(primary.django, "MORE_APPS", ["litefs_django.files"])
     with strict_pair.standby.paused("lease"):
-        assert register(primary, "POST", "7") == (500, None)
+        assert register(primary, "POST", "7") == (504, None)
         primary.succeed("shell", "--command", COMMANDS.format(empty=str(tmp_path)))
     primary.wait_for(primary.has_standby, "the standby is back")
     primary.succeed("litefs_on_primary", "litefs_files", "import", str(tmp_path))

@@ -11,20 +11,13 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qs
 
-from django.core.cache import cache
-from django.core.cache.backends.base import BaseCache
-from django.core.cache.backends.locmem import LocMemCache
 from django.core.handlers.base import BaseHandler
-from django.core.mail import send_mail, send_mass_mail
 from django.core.signals import request_finished, request_started
 from django.db import connection, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
-from django.middleware.csrf import get_token
 from django.test import AsyncClient, Client, RequestFactory
 from django.urls import path
-from django.utils.crypto import get_random_string
 from django.utils.encoding import force_str
-from django.views.decorators.cache import cache_control
 from django.views.decorators.csrf import csrf_exempt
 
 from litefs_django.decorators import runs_on_primary
@@ -34,23 +27,6 @@ from tests.support.project.models import Author
 from tests.support.project.views import add, respond, wait
 
 _local = threading.local()
-
-
-class SharedCache(BaseCache):
-    """Stands for Redis. Unlike its parts, it is no cache that the nodes are known to keep to themselves."""
-
-    def __init__(self, name: str, params: dict[str, Any]) -> None:
-        super().__init__(params)
-        self._entries = LocMemCache(name, params)
-
-    def get(self, *args: Any, **kwargs: Any) -> Any:
-        return self._entries.get(*args, **kwargs)
-
-    def set(self, *args: Any, **kwargs: Any) -> None:
-        self._entries.set(*args, **kwargs)
-
-    def delete(self, *args: Any, **kwargs: Any) -> bool:
-        return self._entries.delete(*args, **kwargs)
 
 
 def _parameter(name: str, arguments: dict[str, Any]) -> str:
@@ -97,38 +73,6 @@ def hooks(request: HttpRequest) -> JsonResponse:
         transaction.on_commit(lambda: order.append("hook"))
     order.append("after")
     return respond(order=order)
-
-
-def mails(request: HttpRequest) -> JsonResponse:
-    """Send two equal mails in a hook, which then writes."""
-
-    def notify() -> None:
-        mail = ("Your order", "text", "shop@example.com", ["ann@example.com"])
-        send_mail(*mail)
-        send_mass_mail([mail])
-        add("notified")
-
-    transaction.on_commit(notify)
-    return respond()
-
-
-def code(request: HttpRequest) -> JsonResponse:
-    """Mail a code that only the session keeps."""
-    request.session["code"] = get_random_string(12)
-    send_mail(f"Your code: {request.session['code']}", "text", "shop@example.com", ["ann@example.com"])
-    return respond(code=request.session["code"])
-
-
-@cache_control(public=True, max_age=600)
-def lasting(request: HttpRequest) -> JsonResponse:
-    """Change all that can outlast a response."""
-    response = respond(cached=cache.get("count"))
-    if "store" in request.GET:
-        cache.set("count", Author.objects.count())
-    get_token(request)
-    response.delete_cookie("sessionid")
-    response["ETag"] = '"version"'
-    return response
 
 
 def stream(request: HttpRequest) -> StreamingHttpResponse:
@@ -222,7 +166,6 @@ def threads(request: HttpRequest) -> JsonResponse:
 
 urlpatterns = [
     *(path(f"{view.__name__}/", view) for view in (preview, batch, abatch, threads)),
-    *(path(f"{view.__name__}/", view) for view in (hooks, mails, code, lasting, stream, fork, waits)),
-    path("report/", waits),  # a process remembers a route whose view has written
+    *(path(f"{view.__name__}/", view) for view in (hooks, stream, fork, waits)),
     *urls.urlpatterns,
 ]

@@ -1,4 +1,4 @@
-"""A view and a function that run the steps in their argument. Their rows have no key, so a second run would show."""
+"""Views and a function that charge, write and wait, beside those of the shop. A second run would show."""
 
 from __future__ import annotations
 
@@ -7,25 +7,21 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs
 
-from django.core.cache import caches
-from django.core.signals import request_started
-from django.db import connection, transaction
+from django.conf import settings
+from django.db import connection
 from django.http import HttpRequest, JsonResponse, StreamingHttpResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
+from django.views.static import serve
 
-from litefs_django import decorators
-from litefs_django.decorators import runs_on_primary
-from tests.support.project import urls
+from litefs_django.decorators import never_repeat, runs_on_primary, writes
+from tests.support.project import shop_views, urls
 from tests.support.project.models import Tag
-from tests.support.project.views import node, respond
-
-# Nodes of format 7 lack this decorator.
-never_repeat = getattr(decorators, "never_repeat", decorators.writes)
+from tests.support.project.views import node, respond, who
 
 
 def _say(line: str) -> None:
@@ -62,38 +58,25 @@ def _in_thread(function: Callable[..., object], *args: Any, **kwargs: Any) -> No
         thread.submit(function, *args, **kwargs).result()
 
 
-def _create_in_block(name: str) -> None:
-    with transaction.atomic():
-        Tag.objects.create(name=name)
-
-
-@runs_on_primary
-def create(name: str) -> None:
-    Tag.objects.create(name=name)
-
-
-def run_steps(name: str, steps: str, gate: str) -> str:
+def run_steps(name: str, steps: str, gate: str, service: str) -> str:
+    charge = partial(shop_views.call_service, service, name)
     actions: dict[str, Callable[[], object]] = {
+        "charge": charge,
+        "charge_once": never_repeat(lambda: charge()),
         "wait": lambda: _wait(name, gate),
         "wait_in_commit": lambda: _wait_in_commit(name, gate),
         "write": lambda: Tag.objects.create(name=name),
-        "second": lambda: Tag.objects.using("second").create(name=name),
-        "atomic": lambda: _create_in_block(name),
         "thread": lambda: _in_thread(Tag.objects.create, name=name),
-        "call_in_thread": lambda: _in_thread(create, name),
-        "nothing": lambda: Tag.objects.filter(pk=0).update(name=name),
-        "cache": lambda: caches["table"].set(name, 1),
         "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
         "freeze": lambda: os.kill(os.getpid(), signal.SIGSTOP),
     }
-    _say(f"begins {name}")
     for step in steps.split(","):
         actions[step]()
     return node()
 
 
 def _run_view(request: HttpRequest) -> JsonResponse:
-    run_steps(request.GET["name"], request.GET["steps"], request.GET["gate"])
+    run_steps(**request.GET.dict())
     return respond()
 
 
@@ -105,28 +88,17 @@ def _stream(request: HttpRequest) -> StreamingHttpResponse:
 
 
 @runs_on_primary
-def call(name: str, steps: str, gate: str) -> str:
-    return run_steps(name, steps, gate)
+def call(name: str, steps: str, gate: str, service: str) -> str:
+    return run_steps(name, steps, gate, service)
 
-
-def call_once(name: str, steps: str, gate: str) -> str:
-    return run_steps(name, steps, gate)
-
-
-call_once = runs_on_primary(never_repeat(call_once))
-
-
-def write_at_start(environ: Any = None, scope: Any = None, **arguments: Any) -> None:
-    query = environ["QUERY_STRING"] if environ else scope["query_string"].decode()
-    for name in parse_qs(query).get("at_start", []):
-        Tag.objects.create(name=name)
-
-
-request_started.connect(write_at_start)
 
 urlpatterns = [
     path("steps/", csrf_exempt(_run_view)),
     path("stream/", csrf_exempt(_stream)),
-    path("once/", csrf_exempt(never_repeat(_run_view))),
+    path("once/", never_repeat(_run_view)),
+    path("writes/", writes(_run_view)),
+    path("writes/who/", writes(who)),
+    path("static/<path:name>", lambda request, name: serve(request, name, settings.STATIC_ROOT)),
+    *shop_views.urlpatterns,
     *urls.urlpatterns,
 ]

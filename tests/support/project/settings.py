@@ -9,6 +9,8 @@ settings of Django:
 - MORE_APPS, TEMPLATE_DIRS: lists.
 - TRACING: True starts Sentry and OpenTelemetry.
 
+In any value, "{node}" stands for the node's name.
+
 Unlike a real site, this one has a default for LITEFS["READS"]: the pages that show a node's own copy. Pass `READS=[]`
 to a cluster or to `serve` for the default of the product, or `READS=["*"]` to let replicas run each GET request.
 """
@@ -22,14 +24,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from tests.support.project import OWN_COPY
+
 # Garbage collection is a third of each start. Benchmarks keep the default.
 if "LITEFS_TEST_SESSION" in os.environ:
     gc.set_threshold(50_000)
 
-_changes = json.loads(os.environ.get("LITEFS_TEST_SETTINGS", "{}"))
+LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
+_changes = json.loads(os.environ.get("LITEFS_TEST_SETTINGS", "{}").replace("{node}", LITEFS.get("NODE", "")))
 _pages = _changes.pop("PAGES", None)
-
-_OWN_COPY = ["/ping/", "/read/", "/page/*", "/authors/", "/has/", "/ledger/", "/file/*", "/disk/show/*", "/disk/count/"]
 
 
 def _has_reads_setting() -> bool:
@@ -47,7 +50,6 @@ INSTALLED_APPS = [
     "tests.support.project",
     *_changes.pop("MORE_APPS", []),
 ]
-LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
 DATABASES: dict[str, dict[str, Any]] = {
     "default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3", **_changes.pop("DATABASE", {})}
 }
@@ -69,7 +71,7 @@ else:
     ROOT_URLCONF = "tests.support.project.visits"
     ALLOWED_HOSTS = ["*"]
     if _has_reads_setting():
-        LITEFS.setdefault("READS", _OWN_COPY)
+        LITEFS.setdefault("READS", OWN_COPY)
     LOGGING = {
         "version": 1,
         "disable_existing_loggers": False,

@@ -1,0 +1,29 @@
+"""A mock of an outside service, such as a payment provider. No rollback takes its calls back."""
+
+from __future__ import annotations
+
+import threading
+from http.server import BaseHTTPRequestHandler
+
+from tests.support.local_server import LocalServer
+
+
+class Service(LocalServer):
+    """`calls` has the body of each POST to `url`. The response is the number of calls so far."""
+
+    def __init__(self) -> None:
+        calls: list[str] = []
+        lock = threading.Lock()
+        self.calls = calls
+
+        class Handler(BaseHTTPRequestHandler):
+            timeout = 30
+
+            def do_POST(self) -> None:
+                text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+                with lock:
+                    calls.append(text)
+                    count = len(calls)
+                self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{count}".encode())
+
+        super().__init__(Handler)
