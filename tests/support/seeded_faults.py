@@ -94,15 +94,27 @@ FAULTS = [
         "signing",
     ),
     Fault(
+        "an unanswered write is sent again",
+        "if self._starts_once or may_still_run or Note.LAST_START in self.original.notes:",
+        "if may_still_run:",
+        "forwarding/errors",
+    ),
+    Fault(
+        "a switchover does not wait for running forms",
+        "            self._let_views_finish(gate)\n",
+        "",
+        "defaults",
+    ),
+    Fault(
         "a switchover does not block commits",
-        "        self._block_commits()\n        self._wait_until_caught_up(name)",
-        "        self._wait_until_caught_up(name)",
+        "        self._block_commits(gate)\n        self._wait_until_caught_up()",
+        "        self._wait_until_caught_up()",
         "switchover",
     ),
     Fault(
         "a switchover does not wait for the last transactions",
-        "        self._block_commits()\n        self._wait_until_caught_up(name)",
-        "        self._block_commits()",
+        "        self._block_commits(gate)\n        self._wait_until_caught_up()",
+        "        self._block_commits(gate)",
         "switchover",
     ),
     Fault(
