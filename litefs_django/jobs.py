@@ -40,16 +40,16 @@ def watch_loading() -> None:
     _loader = threading.current_thread()
     _older.update(threading.enumerate())
     connection_created.connect(_add_wrapper)
-    set_ready = apps.ready_event.set
+    # Django has no signal for the end of the loading (docs/reference/patches.md).
+    apps.ready_event = _EndOfLoading()
 
-    # Django has no signal for this moment (docs/reference/patches.md).
-    def end_loading() -> None:
+
+class _EndOfLoading(threading.Event):
+    def set(self) -> None:
         global _loader
         note_threads()
         _loader = None
-        set_ready()
-
-    apps.ready_event.set = end_loading  # type: ignore[method-assign]
+        super().set()
 
 
 def note_threads() -> None:

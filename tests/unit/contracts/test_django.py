@@ -189,7 +189,7 @@ def test_the_registry_starts_the_created_app() -> None:
     ready.assert_called_once_with()
 
 
-@covers("apps.ready_event.set")
+@covers("apps.ready_event")
 def test_the_registry_sets_its_event_after_the_last_ready() -> None:
     app = AppConfig.create("json")
     steps = []
