@@ -252,7 +252,6 @@ def test_signals() -> None:
 
 
 @pytest.mark.slow
-@covers("BaseDatabaseWrapper.on_commit")
 def test_the_examples_of_the_manual(tmp_path: Path) -> None:
     """The site has Django's ENGINE, and neither LITEFS nor the middleware."""
     blocks = code_blocks((ROOT / "docs/howto/testing.md").read_text())

@@ -194,11 +194,11 @@ def test_the_registry_sets_its_event_after_the_last_ready() -> None:
     app = AppConfig.create("json")
     steps = []
 
-    def replace_set() -> None:
-        app.apps.ready_event.set = lambda: steps.append("set")  # type: ignore[method-assign]
+    def replace_event() -> None:
+        app.apps.ready_event = Mock(set=lambda: steps.append("set"))
         steps.append("ready")
 
-    with patch.object(app, "ready", replace_set):
+    with patch.object(app, "ready", replace_event):
         Apps([app])
     assert steps == ["ready", "set"]
 

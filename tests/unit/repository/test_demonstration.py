@@ -140,7 +140,7 @@ def test_the_report_on_a_fault_counts_the_writes_through_survivors(monkeypatch: 
         return [report[name] for name in ("saved", "failed", "waited", "pending", "is_complete")]
 
     assert shown() == [1, 3, 0, 1, False]
-    tally.end(interrupted, 502)
+    tally.end(interrupted, 201)
     assert shown() == [2, 3, 1, 0, True]
 
 

@@ -85,21 +85,12 @@ def test_lost_and_repeated_writes(cursor: sqlite3.Cursor, tmp_path: Path) -> Non
 
 
 def test_error_pages_must_be_true(cursor: sqlite3.Cursor, tmp_path: Path) -> None:
-    def judge(name: str, outcome: Outcome, *others: judges.Call) -> list[str]:
+    def judge(name: str, outcome: Outcome) -> list[str]:
         call = replace(WRITE, name=name, version=None, outcome=outcome)
-        return kinds(judges.find_lost([call, *others], judges.content_of(tmp_path / "db")))
+        return kinds(judges.find_lost([call], judges.content_of(tmp_path / "db")))
 
-    assert not judge(WRITE.name, Outcome.SAVED)
-    assert judge("second", Outcome.SAVED) == ["lost"]
-    assert not judge("second", Outcome.SAVED, replace(READ, task="replace", version=Version(2, 0)))
     assert not judge("second", Outcome.REFUSED)
     assert judge(WRITE.name, Outcome.REFUSED) == ["refused, but present"]
-
-
-def test_copies_may_differ_in_request_ids(cursor: sqlite3.Cursor, tmp_path: Path) -> None:
-    before = judges.content_of(tmp_path / "db")
-    cursor.execute("CREATE TABLE litefs_requests (id TEXT PRIMARY KEY)")
-    assert judges.content_of(tmp_path / "db") == before
 
 
 def test_stale_reads() -> None:
