@@ -82,8 +82,8 @@ def run() -> dict[str, Any]:
     with ExitStack() as stack:
         _log("Starting the sides")
         clusters = {
-            NODES: stack.enter_context(new_cluster(**NODE_OPTIONS)),
-            LINKED_NODES: stack.enter_context(new_cluster(network=True, **NODE_OPTIONS)),
+            NODES: stack.enter_context(new_cluster(READS=["*"], **NODE_OPTIONS)),
+            LINKED_NODES: stack.enter_context(new_cluster(network=True, READS=["*"], **NODE_OPTIONS)),
         }
         clusters[LINKED_NODES].start_services()
         network = clusters[LINKED_NODES].network

@@ -111,7 +111,7 @@ def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
         site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(old)}"], "it finds the primary")
         site.promote(new)
         site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(new)}"], "it finds the new one")
-        upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket")]
+        upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Key", "a" * 22 + "==")]
         assert {proxy.fetch("GET", "/has/?name=x", headers=upgrade).json["node"] for _ in site.nodes} == {new.name}
 
 
