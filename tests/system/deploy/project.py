@@ -33,6 +33,20 @@ BY_NAME = 0  # in place of a machine's number: any one that the domain points to
 
 _ASKS_ON_A_BUSY_MACHINE = "they get the status 503, and nothing is saved.\nContinue? [y/N] "
 _PREPARING = ("Checking the ", "Installing ", "Trying ", "Comparing ")
+# The header "Entry" names the first machine whose server has got a request. The view runs on the primary.
+_WSGI_ENTRY = """
+def application(environ, start_response, site=application):
+    environ.setdefault("HTTP_ENTRY", os.environ.get("NODE", ""))
+    return site(environ, start_response)
+"""
+_ASGI_ENTRY = """
+async def application(scope, receive, send, site=application):
+    headers = scope.get("headers", [])
+    if b"entry" not in dict(headers):
+        headers = [*headers, (b"entry", os.environ.get("NODE", "").encode())]
+    await site({**scope, "headers": headers}, receive, send)
+"""
+
 _FILES = {
     "guestbook/models.py": """
         from django.db import models
@@ -61,7 +75,7 @@ _FILES = {
             return JsonResponse({
                 "release": RELEASE, "node": os.environ.get("NODE"), "last": last and last.text, "user": os.getuid(),
                 "client": request.META["REMOTE_ADDR"], "url": request.build_absolute_uri(),
-                "secret": os.environ.get("API_KEY"),
+                "secret": os.environ.get("API_KEY"), "entry": request.headers.get("Entry"),
             })
 
         def texts(request):
@@ -148,6 +162,8 @@ class Project:
             self.write(name, dedent(text).lstrip())
         self.append("mysite/settings.py", 'INSTALLED_APPS += ["guestbook", "litefs_django"]')
         self.append("mysite/settings.py", 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"')
+        self.append("mysite/wsgi.py", _WSGI_ENTRY)
+        self.append("mysite/asgi.py", _ASGI_ENTRY)
         self.manage("makemigrations")
         run("git", "init", "--quiet", self.path)
 

@@ -133,7 +133,7 @@ def serve_slow_visitors(machines: Machines) -> None:
         )
         others.wait_for_more()
         # The fast beginnings of the transfers may have made Caddy use another machine.
-        wait_until(lambda: page(machines, first)["node"] == f"web{first}", "it serves its own visitors", timeout=20)
+        wait_until(lambda: page(machines, first)["entry"] == f"web{first}", "it serves its own visitors", timeout=20)
     assert_enough_memory(machines)
     assert (transfers.failures, transfers.completed) == ([], 6)
     assert others.failures == []

@@ -198,5 +198,5 @@ def replace_a_machine(project: Project, machines: Machines, old: int) -> None:
     assert output.endswith("Healthy.\n")
     assert "DNS records of" not in output
     assert records(machines) == records(machines, WWW) == addresses(*machines.running)
-    assert json.loads(request(machines, 4)[1])["node"] == f"web{old}"
+    assert json.loads(request(machines, 4)[1])["entry"] == f"web{old}"
     visit_by_name(machines)

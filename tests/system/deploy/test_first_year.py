@@ -144,7 +144,7 @@ def add_and_remove_machines(project: Project, machines: Machines) -> None:
     project.deploy()
     project.next_release()
     project.deploy()
-    assert page(machines, 4)["node"] == "web4"
+    assert page(machines, 4)["entry"] == "web4"
     assert project.deploy("manage", "litefs_members").split()[-3:] == ["web1", "web2", "web3"]
     project.deploy("manage", "litefs_members", "--add=web4")
 

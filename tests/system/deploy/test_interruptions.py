@@ -59,7 +59,7 @@ def test_the_primary_dies_between_two_migrations(deployed: Project, machines: Ma
     machines.boot(lost)
     machines.wait_for(lost, "grep -q ^held /run/litefs-site/server")
     assert deployed.deploy("rollback").endswith("Healthy.\n")
-    assert [page(machines, lost)[key] for key in ("release", "node")] == [1, f"web{lost}"]
+    assert [page(machines, lost)[key] for key in ("release", "entry")] == [1, f"web{lost}"]
 
 
 @pytest.mark.exhaustive

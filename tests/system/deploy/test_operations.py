@@ -71,7 +71,7 @@ def resync_the_primary(project: Project, machines: Machines) -> None:
     assert output.endswith("Healthy.\n")
     assert re.search(f"web{number} keeps .* of old data in {STATE}/before_resync", output)
     assert machines.run(number, f"stat --format=%i {STATE}/before_resync/*/dbs/db.sqlite3/database") == old_file
-    wait_until(lambda: page(machines, number)["node"] == f"web{number}", "it serves its own visitors")
+    wait_until(lambda: page(machines, number)["entry"] == f"web{number}", "it serves its own visitors")
     assert texts(machines, number)[: len(saved)] == saved
 
 

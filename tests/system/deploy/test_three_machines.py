@@ -125,11 +125,11 @@ def test_replacing_the_primary(deployed: Project, machines: Machines, returns: b
         deployed.write(".env.production", "API_KEY=not-deployed\n")
         assert deployed.deploy("replace", f"web{lost}").endswith("Healthy.\n")
         found = page(machines, 4)
-        assert (found["node"], found["release"], found["secret"]) == (f"web{lost}", release, SECRET)
+        assert (found["entry"], found["release"], found["secret"]) == (f"web{lost}", release, SECRET)
         assert request(machines, 4, text="new")[0] == 200
         assert machines.run(4, "/srv/litefs-site/current/run cat media/a.txt") == "an upload"
-    # These were saved when the primary lost power, but not answered: at most one of each visitor who writes.
-    assert [failure[:2] for failure in visits.failures if "<h1>Saved</h1>" not in failure[2]] == []
+    # These were running when the primary lost power: at most one of each visitor who writes.
+    assert [failure[:2] for failure in visits.failures if "may or may not have been saved" not in failure[2]] == []
     assert len(visits.failures) <= len(others)
     assert [node_process(machines, number) for number in others] == processes
     assert count_certificates(machines) == 0
@@ -422,4 +422,4 @@ def miss_a_deploy(project: Project, machines: Machines, lost: int, servers: str)
 
     project.replace("litefs_settings.py", ', "not-installed"', "")
     assert project.deploy().endswith("Healthy.\n")
-    wait_until(lambda: page(machines, lost)["node"] == f"web{lost}", "it serves its own visitors again")
+    wait_until(lambda: page(machines, lost)["entry"] == f"web{lost}", "it serves its own visitors again")
