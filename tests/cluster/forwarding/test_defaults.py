@@ -13,6 +13,7 @@ from litefs_django._litefs.unfinished_requests import Kind, RunningRequest
 from tests.cluster.forwarding.shop import SERVERS, Customers
 from tests.cluster.forwarding.steps import Requests
 from tests.support.cluster import Cluster
+from tests.support.node import Node
 from tests.support.pages import add_author, authors, ran_on
 from tests.support.service import Service
 
@@ -99,6 +100,11 @@ def test_a_promotion_lets_a_slow_form_finish(shop: Cluster, requests: Requests) 
     assert sorted(requests.service.calls) == sorted(new.tags()) == names
 
 
+def wait_for_one_worker(node: Node) -> None:
+    """The worker of a former primary takes a moment to end. It has its own job, and its own variables."""
+    node.wait_for(lambda: len(node.processes("worker")) <= 1, "the old worker has ended")
+
+
 @pytest.fixture
 def job(shop: Cluster) -> Iterator[None]:
     """Let the threads of project/with_job begin to query."""
@@ -114,6 +120,7 @@ def test_a_primary_returns(shop: Cluster, service: Service, server: str) -> None
     first, (second, other) = shop.primary, shop.replicas
     customers = Customers(service)
     for term, primary in enumerate([first, second, first]):
+        wait_for_one_worker(primary)
         if term:
             shop.promote(primary)
         cached = "read_through_default,read_through_files"
