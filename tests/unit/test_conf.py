@@ -131,3 +131,13 @@ def test_test_databases_are_in_memory_by_default(configure: Configure, monkeypat
     conf.prepare_tests()
     found: dict[str, Any] = {alias: each.get("TEST") for alias, each in settings.DATABASES.items()}
     assert found == {"default": {"NAME": ":memory:"}, "mounted": {"NAME": "b"}, "elsewhere": None}
+
+
+@pytest.mark.parametrize(("is_trial", "reads"), [(False, ("/blog/*",)), (True, ("*",))])
+def test_a_trial_runs_each_page_on_its_own_machine(
+    monkeypatch: pytest.MonkeyPatch, is_trial: bool, reads: tuple[str, ...]
+) -> None:
+    if is_trial:
+        monkeypatch.setenv(conf.TRIAL, "1")
+    with override_settings(LITEFS={"READS": ["/blog/*"]}):
+        assert conf.get_settings().reads == reads

@@ -100,14 +100,13 @@ def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
         found = page(machines, number)
         assert found.pop("user") != 0
         assert found == {
-            **{
-                "release": 1,
-                "entry": f"web{number}",
-                "node": f"web{primary(machines)}",
-                "last": "local",
-                "secret": SECRET,
-            },
-            **{"client": "10.0.0.100", "url": f"https://{DOMAIN}/"},
+            "release": 1,
+            "entry": f"web{number}",
+            "node": f"web{primary(machines)}",
+            "last": "local",
+            "secret": SECRET,
+            "client": "10.0.0.100",
+            "url": f"https://{DOMAIN}/",
         }
         assert request(machines, number, "/media/a.txt")[0] == 403
         assert request(machines, number, "/static/first.css") == (200, "first")

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.node_settings import ENGINE, configure_machine
 from tests.unit.deploy.checkout import FIRST, Checkout
 
@@ -42,12 +41,6 @@ def test_temporary_uploads_stay_out_of_shared_directories(configured: Any, given
 @pytest.mark.parametrize("kind", [str, Path])
 def test_static_root_keeps_its_type(configured: Any, kind: type) -> None:
     assert configured(STATIC_ROOT=kind("/site/static"))["STATIC_ROOT"] == kind("LITEFS_STATIC_ROOT")
-
-
-def test_a_trial_runs_each_page_on_its_own_machine(configured: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert configured(LITEFS={"READS": ["/blog/*"]})["LITEFS"]["READS"] == ["/blog/*"]
-    monkeypatch.setenv(layout.TRIAL, "1")
-    assert configured(LITEFS={"READS": ["/blog/*"]})["LITEFS"]["READS"] == ["*"]
 
 
 def test_a_renamed_database_keeps_its_name_on_the_machines(configured: Any) -> None:
