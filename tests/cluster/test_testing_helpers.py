@@ -64,6 +64,7 @@ def test_real_nodes(make_cluster: MakeCluster, tmp_path: Path) -> None:
         method, path = case.split()
         text = replica.fetch(method, f"{path}?name=case{number}", b"body" if method == "POST" else b"").text
         found[case] = number, text
+        cluster.wait_equal()  # a replica that is behind forwards each request
     for node in (primary, replica):
         node.fetch("GET", "/plain/read/?name=last")
         node.wait_for_line("RUN last")

@@ -81,7 +81,7 @@ def test_reads_need_all_that_was_received(
     monkeypatch.setattr(node, "is_stalled", lambda: is_stalled)
     site.fetch("GET")
     assert site.ran_on == [ran_on]
-    assert site.slept < 0.025
+    assert site.slept < (0.26 if applied_after == 1 else 0.01)
 
 
 @pytest.mark.parametrize("reads", [[], ["/blog/*"]])
