@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -17,16 +17,16 @@ from tests.support.variants import exhaustive
     ("server", "left"), [("gunicorn", 0), ("uvicorn", 0), ("gunicorn", 1 << 19), exhaustive("uvicorn", 1 << 19)]
 )
 def test_write_waits_for_disk_space(make_cluster: MakeCluster, server: str, left: int) -> None:
-    site = make_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=2)
+    site = make_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=3)
     primary = site.primary
     with small_disk(primary.data), site, ThreadPoolExecutor() as threads:
         for node in site.nodes:
             filler = fill_disk(primary.data, left)
             assert_not_saved(refused := add_author(node, "refused"))
             assert "disk is full" in refused.text
-            primary.forget_output()
-            waiting = threads.submit(add_author, node, node.name)
             primary.wait_for_line("disk is full")
+            waiting = threads.submit(add_author, node, node.name)
+            assert not wait([waiting], timeout=0.3).done
             if left:
                 assert node.fetch("GET", "/authors/").status == 200
             filler.unlink()
