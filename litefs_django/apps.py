@@ -16,11 +16,10 @@ class LiteFSConfig(AppConfig):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        from litefs_django import conf, jobs
+        from litefs_django import jobs
 
         # Now, because the ready() of an earlier app can start a thread.
-        if conf.is_enabled_in_settings():
-            jobs.watch_loading()
+        jobs.watch_loading()
 
     def ready(self) -> None:
         # These imports read the settings.

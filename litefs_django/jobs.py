@@ -26,6 +26,8 @@ _INTERVAL = 0.1  # seconds between two checks of the role
 _LONGEST_BLOCKAGE = 1.0  # seconds for which the loading of the site may wait for a job
 # Set in a server that runs beside the node's real one: the reader of a hold, and the trial of a release.
 _OTHER_SERVERS = ("LITEFS_COPY_PATH", conf.TRIAL)
+# These commands load the site on a developer's computer, with its real database, and run for long.
+_TOOLS = ("litefs_local", "litefs_deploy")
 
 _loader: threading.Thread | None = None  # until Django has loaded the apps
 _older = WeakSet[threading.Thread]()  # the threads that the site has not started
@@ -36,6 +38,8 @@ def watch_loading() -> None:
     """Take each thread that starts from now until the end of `apps.populate` for a job."""
     global _loader
     if _loader is not None or apps.ready:  # a test changes INSTALLED_APPS
+        return
+    if not conf.is_enabled_in_settings() and not _never_runs_jobs():
         return
     _loader = threading.current_thread()
     _older.update(threading.enumerate())
@@ -101,7 +105,8 @@ def _name_of(thread: threading.Thread) -> str:
 def _add_wrapper(connection: Any, **kwargs: Any) -> None:
     thread = threading.current_thread()
     is_job = thread in _jobs or (_loader is not None and _is_new_job(thread))
-    if is_job and conf.is_enabled() and _wait_then_execute not in connection.execute_wrappers:
+    is_held = is_job and (conf.is_enabled() or _never_runs_jobs())
+    if is_held and _wait_then_execute not in connection.execute_wrappers:
         # First, because connection.execute_wrapper() removes the last one when its block ends.
         connection.execute_wrappers.insert(0, _wait_then_execute)
 
@@ -113,12 +118,17 @@ def _wait_then_execute(execute: Callable[..., Any], sql: Any, params: Any, many:
     return execute(sql, params, many, context)
 
 
+def _never_runs_jobs() -> bool:
+    is_tool = len(sys.argv) > 1 and sys.argv[1] in _TOOLS
+    return is_tool or any(name in os.environ for name in _OTHER_SERVERS)
+
+
 def _wait_for_role() -> None:
     """Return once this node is the primary, or once the site cannot finish loading without this thread."""
-    is_other_server = any(name in os.environ for name in _OTHER_SERVERS)
     loader_ran_at = time.monotonic()
-    while is_other_server or not node.is_primary():
-        if not threading.main_thread().is_alive():
+    while _never_runs_jobs() or not node.is_primary():
+        # The main thread still counts as alive while it waits for the threads of a pool.
+        if threading._SHUTTING_DOWN:  # type: ignore[attr-defined]
             # The process would wait for this thread forever. This exception ends a thread silently.
             raise SystemExit
         if not _is_loader_waiting():

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.contracts import covers
+
 SITE = """
 import sys, threading, time
 
@@ -87,3 +89,49 @@ def test_a_job_queries_only_on_the_primary(tmp_path: Path) -> None:
         "a later thread on a replica",
         "job on the primary",
     ]
+
+
+TOOL = """
+import sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+import django
+from django.apps import AppConfig
+from django.conf import settings
+from django.db import connection
+
+is_loaded, has_begun = threading.Event(), threading.Event()
+
+def query():
+    connection.ensure_connection()
+    has_begun.set()
+    connection.cursor().execute("SELECT 1")
+    print("has queried")
+
+def schedule():
+    is_loaded.wait()
+    ThreadPoolExecutor().submit(query)
+
+class Site(AppConfig):
+    name = "email"
+
+    def ready(self):
+        threading.Thread(target=schedule).start()
+
+settings.configure(
+    INSTALLED_APPS=["__main__.Site", "litefs_django"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+django.setup()
+is_loaded.set()
+has_begun.wait()
+time.sleep(0.2)
+"""
+
+
+@covers("threading._SHUTTING_DOWN")
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "output"), [("litefs_local", ""), ("runserver", "has queried\n")])
+def test_a_tool_keeps_a_scheduler_from_the_real_database(name: str, output: str) -> None:
+    command = [sys.executable, "-W", "ignore", "-c", TOOL, name]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert (done.returncode, done.stdout) == (0, output), done.stderr

@@ -287,6 +287,8 @@ def path_patterns(value: object) -> tuple[str, ...]:
         raise TypeError("is not a list of str")
     if not all(pattern.startswith(("/", "*")) for pattern in value):
         raise ValueError("contains a path that does not begin with '/' or '*'")
+    if any(re.search(r"<[\w:]+>", pattern) for pattern in value):
+        raise ValueError("contains a parameter as in urls.py, but only '*' stands for a part of a path")
     return tuple(value)
 
 

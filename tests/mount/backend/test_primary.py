@@ -140,7 +140,7 @@ def test_a_rolled_back_block_writes_nothing(connection: DatabaseWrapper, node: N
 def test_without_autocommit(connection: DatabaseWrapper, node: Node, name: str) -> None:
     connection.set_autocommit(False)
     assert authors(connection).count() == AUTHORS
-    assert is_free(writer_lock(connection))
+    assert_free(connection)
     create(connection, "one")
     assert not is_free(writer_lock(connection))
     connection.rollback()

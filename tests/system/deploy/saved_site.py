@@ -102,7 +102,7 @@ def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
         assert found == {
             "release": 1,
             "entry": f"web{number}",
-            "node": f"web{primary(machines)}",
+            "node": page(machines, 1)["node"],
             "last": "local",
             "secret": SECRET,
             "client": "10.0.0.100",

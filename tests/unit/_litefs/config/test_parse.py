@@ -257,6 +257,7 @@ INVALID: dict[str, SearchStrategy[Any]] = {
     "FORWARDING": not_text | st.just("proxy"),
     "FORWARDING_TIMEOUT": not_a_duration | st.just(0),
     "MAX_WAITING_REQUESTS": st.sampled_from([*junk, 0, -1]),
+    "READS": st.sampled_from([None, "*", ["blog/"], ["/blog/<int:pk>/"]]),
     "WRITES": st.sampled_from([None, "/a", [5], ["login"], [""], {"/a"}]),
     "READ_YOUR_WRITES_TIMEOUT": not_a_duration,
 }
