@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakSet
 
@@ -21,7 +21,6 @@ from django.db.backends.signals import connection_created
 from litefs_django import conf, node
 
 _SERVICES = ("asgiref.", "django.", "litefs_django.", "logging.")  # their threads work for the whole process
-_THREAD_STARTS = frozenset({"_thread.start_new_thread", "_thread.start_joinable_thread"})  # audit events
 _INTERVAL = 0.1  # seconds between two checks of the role
 _LONGEST_BLOCKAGE = 1.0  # seconds for which the loading of the site may wait for a job
 # Set in a server that runs beside the node's real one: the reader of a hold, and the trial of a release.
@@ -68,16 +67,16 @@ def note_threads() -> None:
 @cache
 def _watch_new_threads() -> None:
     """Take each thread that a job starts for a job, too: a scheduler runs its functions in a pool of threads."""
+    start = threading.Thread.start
 
-    def note_start(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _THREAD_STARTS and threading.current_thread() in _jobs:
-            # The function is a method of the Thread.
-            thread = getattr(arguments[0], "__self__", None)
-            if isinstance(thread, threading.Thread) and not _name_of(thread).startswith(_SERVICES):
-                _jobs.add(thread)
+    @wraps(start)
+    def start_as_job(thread: threading.Thread) -> None:
+        if threading.current_thread() in _jobs and not _name_of(thread).startswith(_SERVICES):
+            _jobs.add(thread)
+        start(thread)
 
-    # Python records no parent of a thread. The hook cannot be removed, so only sites with jobs get it.
-    sys.addaudithook(note_start)
+    # Python records no parent of a thread. Only sites with jobs get this patch.
+    threading.Thread.start = start_as_job  # type: ignore[assignment,method-assign]
 
 
 def _is_new_job(thread: threading.Thread) -> bool:

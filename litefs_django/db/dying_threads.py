@@ -1,6 +1,6 @@
 """Reports a thread of the site that NotPrimaryError ends, because nothing starts it again after a failover.
 
-threading.excepthook would show the same, but a server patches nothing in the standard library.
+threading.excepthook would show the same, but would be a patch of the standard library in each server.
 """
 
 from __future__ import annotations
