@@ -275,10 +275,10 @@ DOCUMENTED = {
         Case(PRIMARY, hang_server, server_is_replaced, 40, {"after_commit": True}, server="uvicorn"),
     ],
     "Its disk or its commits hang or fail: up to 12 s": [Case(PRIMARY, "disk: hangs", another_takes_over, 12)],
-    "Its disk is full: until a node with space has taken over; writes fail": [
+    "Its disk is full: until a node with space has taken over; writes wait": [
         Case(PRIMARY, "disk: full", another_takes_over)
     ],
-    "Its clock is more than 10 s off: until it has handed over; forwarded writes fail": [
+    "Its clock is more than 10 s off: until it has handed over; forwarded requests fail": [
         Case(PRIMARY, "clock: moved", clock_is_outvoted, options={"seconds": -3600}, server="uvicorn")
     ],
     "Its processes end: 0.04 s (0.06 s)": [Case(STANDBY, "kill: all", standby_is_replaced, 0.06)],
