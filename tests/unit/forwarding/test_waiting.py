@@ -38,7 +38,10 @@ def test_first_requests_keep_waiting(waits: list[Wait]) -> None:
 def test_no_limit_without_threads(waits: list[Wait]) -> None:
     assert all(wait.count_as_waiting() for wait in waits)
     time.sleep(0.02)
-    assert Wait(20, limit=None).count_as_waiting()
+    unlimited = Wait(20, limit=None)
+    may_wait = unlimited.count_as_waiting()
+    unlimited.end()
+    assert may_wait
 
 
 def test_no_pause_after_the_deadline() -> None:
