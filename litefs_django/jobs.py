@@ -133,7 +133,7 @@ def _wait_for_role() -> None:
         if not _is_loader_waiting():
             loader_ran_at = time.monotonic()
         elif time.monotonic() > loader_ran_at + _LONGEST_BLOCKAGE:
-            # This thread is a part of the loading, and no job.
+            # The loading waits for this thread, so do not treat the thread as a job.
             _older.add(threading.current_thread())
             return
         time.sleep(_INTERVAL)
