@@ -1,27 +1,32 @@
-"""Earlier releases, each named after its commit. The nodes refuse all of them, but open their data."""
+"""Earlier releases, each named after its commit. This code opens the data of all of them."""
 
 from __future__ import annotations
 
+import io
 import os
+import subprocess
 import tarfile
+from configparser import ConfigParser
 from importlib import metadata
 from pathlib import Path
 
 from litefs_django._litefs.system import system_calls
+from tests.support.machine import ROOT
 
 # Oldest first. CONTRIBUTING.md numbers their formats, and tests/README.md says how to add one.
 RELEASES = (
     "955c9b4",  # databases and Raft's files
     "3248435",  # adds the in-sync record, backups, uploaded files and Huey's queue
     "5aab46b",  # adds litefs_deploy
-    "482b8005",  # the last one whose litefs_deploy stores no intent
-    "001e453a",
+    "482b8005",  # the last one with a row for each operation of a partly applied migration
+    "001e453a",  # adds signed URLs
     "d11d0409",  # the last one whose standby confirms from memory
     "585e50f7",  # adds the standby's spool and the shared directories
     "5f22fe77",  # adds the ids of forwarded requests, and version 2 of the spool
+    "8120c6c5",  # removes those ids
 )
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES[:6]
-LAST = RELEASES[-1]
+LAST = "5f22fe77"  # the last release whose nodes this code refuses
 
 # Some releases need these, and this version does not.
 FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"', "mfusepy~=3.2.0")
@@ -42,22 +47,37 @@ def since(oldest: str) -> tuple[str, ...]:
 
 
 def unpack(release: str, directory: Path) -> Path:
-    """Unpack the package `litefs_django` of a release. Return `directory`, for PYTHONPATH."""
-    with tarfile.open(Path(__file__).with_name(f"{release}.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
-        archive.extractall(directory)
-    _write_metadata(directory)
+    """Unpack the package `litefs_django` of a release from git's history. Return `directory`, for PYTHONPATH."""
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", release, "litefs_django"))) as archive:
+        extract(archive, directory)
+    _write_metadata(release, directory)
     if release == FIRST and not hasattr(os, "memfd_create"):
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(system_calls.__file__))
     return directory
 
 
-def _write_metadata(directory: Path) -> None:
+def extract(archive: tarfile.TarFile, directory: Path) -> None:
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
+    archive.extractall(directory)
+
+
+def _git(*arguments: str) -> bytes:
+    ended = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False)
+    if ended.returncode != 0:
+        raise RuntimeError(f"Running an earlier release needs a complete clone. {ended.stderr.decode()}")
+    return ended.stdout
+
+
+def _write_metadata(release: str, directory: Path) -> None:
     """A release's litefs_deploy gives the machines the requirements in the first metadata on the path."""
-    installed = metadata.distribution("litefs-django")
-    lines = ["Metadata-Version: 2.1", "Name: litefs-django", f"Version: {installed.version}"]
-    lines += [f"Requires-Dist: {each}" for each in (*(installed.requires or ()), *FORMER_REQUIREMENTS)]
-    lines += [f"Provides-Extra: {each}" for each in installed.metadata.get_all("Provides-Extra", ())]
-    info = directory / f"litefs_django-{installed.version}.dist-info"
+    setup = ConfigParser(interpolation=None)
+    setup.read_string(_git("show", f"{release}:setup.cfg").decode())
+    version = metadata.version("litefs-django")
+    lines = ["Metadata-Version: 2.1", "Name: litefs-django", f"Version: {version}"]
+    lines += [f"Requires-Dist: {each}" for each in setup["options"]["install_requires"].strip().splitlines()]
+    for extra, requirements in setup["options.extras_require"].items():
+        lines.append(f"Provides-Extra: {extra}")
+        lines += [f'Requires-Dist: {each}; extra == "{extra}"' for each in requirements.strip().splitlines()]
+    info = directory / f"litefs_django-{version}.dist-info"
     info.mkdir(exist_ok=True)
     (info / "METADATA").write_text("".join(f"{line}\n" for line in lines))

@@ -1,4 +1,4 @@
-"""The archives of earlier releases, and the names that this release shares with them.
+"""Earlier releases, and the names that this release shares with them.
 
 The formats of single files and messages are pinned beside their other tests (`test_format_has_not_changed`).
 tests/faults/test_releases.py has whole nodes.
@@ -17,13 +17,8 @@ from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.synchronous import spool
 from litefs_django._litefs.system import file_lock, readers_file
-from tests.released import LAST, RELEASES, unpack
+from tests.released import LAST, unpack
 from tests.support.machine import ROOT
-
-
-def test_each_archive_is_listed() -> None:
-    archives = (ROOT / "tests/released").glob("*.tar.xz")
-    assert {path.name.removesuffix(".tar.xz") for path in archives} == set(RELEASES)
 
 
 def test_the_last_release_deploys_the_packages_that_it_needs(tmp_path: Path) -> None:
