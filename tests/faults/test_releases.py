@@ -19,7 +19,7 @@ from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.health import wait_until_healthy
-from tests.support.machine import ROOT, wait_until
+from tests.support.machine import wait_until
 from tests.support.node import Node
 from tests.support.stored_data import WITH_UPLOADS, data_of, stored_data
 from tests.support.variants import exhaustive, releases_since
@@ -82,10 +82,9 @@ def released(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def under_test(tmp_path: Path) -> Path:
-    """A directory without the package, for `Node.install`. An old litefs_run may run its fusermount3 from there."""
-    directory, helper = tmp_path / "under_test", Path("litefs_django/_litefs/install/fusermount.py")
-    (directory / helper).parent.mkdir(parents=True)
-    (directory / helper).symlink_to(ROOT / helper)
+    """A directory without the package, for `Node.install`."""
+    directory = tmp_path / "under_test"
+    directory.mkdir()
     return directory
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -13,18 +12,9 @@ import psutil
 
 from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.install import fusermount
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from tests.support.machine import SESSION_VARIABLE, litefs
 from tests.support.node import Node
-
-
-def search_path(directory: Path) -> str:
-    """Return a PATH with fusermount3. If the machine has none, put the bundled one into `directory`."""
-    if shutil.which("fusermount3"):
-        return os.environ["PATH"]
-    fusermount.install_helper(directory / "bin")
-    return f"{directory / 'bin'}:{os.environ['PATH']}"
 
 
 class BareNode(Node):
@@ -39,7 +29,7 @@ class BareNode(Node):
         config = self.directory / "litefs.yml"
         self.write_config(config)
         # LiteFS would read CONSUL_*, FLY_* and LITEFS_*.
-        variables = {"PATH": search_path(self.run_path), SESSION_VARIABLE: os.environ.get(SESSION_VARIABLE, "")}
+        variables = {"PATH": os.environ["PATH"], SESSION_VARIABLE: os.environ.get(SESSION_VARIABLE, "")}
         self.process = self._spawn([str(litefs()), "mount", "-config", str(config)], env=variables)
         self.wait_for(lambda: self.is_up() or not self.is_running, "LiteFS serves its mount")
         assert self.is_running, f"LiteFS of {self.name} has ended.\n{self.output()}"

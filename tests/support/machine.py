@@ -44,9 +44,9 @@ def fuse_problem() -> str | None:
     except OSError as error:
         return f"/dev/fuse cannot be opened: {error.strerror}"
     try:
-        if os.geteuid():
-            return None if shutil.which("fusermount3") else "fusermount3 is not installed"
-        return _mount_problem(descriptor)
+        if shutil.which("fusermount3") is None:
+            return "fusermount3 is not installed"
+        return None if os.geteuid() else _mount_problem(descriptor)
     finally:
         os.close(descriptor)
 
@@ -105,7 +105,7 @@ def mount_points() -> list[str]:
 
 
 def unmount(path: Path | str) -> None:
-    """Unmount a LiteFS, even if its files are open. Root does not need the package with fusermount3."""
+    """Unmount a LiteFS, even if its files are open."""
     command = ["fusermount3", "-uz"] if os.geteuid() else ["umount", "--lazy", "--no-canonicalize"]
     subprocess.run([*command, path], check=True, capture_output=True)
 

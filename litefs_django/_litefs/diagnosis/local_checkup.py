@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -156,7 +155,7 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
             hint = f"Run: kill -CONT {pid}"
         yield Finding("error", "mount", f"{message}.", hint)
     elif state.mount == "stale":
-        command = unmount_command(path) if shutil.which("fusermount3") else ("umount", "--lazy", "--", str(path))
+        command = unmount_command(path)
         hint = f"litefs_run unmounts it when it starts. To do it now, run: {' '.join(command)}"
         yield Finding("error", "mount", f"LiteFS has exited and left {path} mounted.", hint)
     elif state.mount == "forbidden":

@@ -28,8 +28,8 @@ class Requirement:
 def missing_requirements(is_root: bool, allow_other: bool) -> list[Requirement]:
     """Return what this machine lacks to mount LiteFS for this user.
 
-    Root needs no fusermount3: `install.fusermount` replaces it. For other users fusermount3 runs as root, but opens
-    /dev/fuse and reads /etc/fuse.conf with the rights of its caller (fusermount.c of libfuse 3).
+    LiteFS mounts with fusermount3, even as root. That program runs as root, but opens /dev/fuse and reads
+    /etc/fuse.conf with the rights of its caller (fusermount.c of libfuse 3).
     """
     found = []
     if error := _fuse_device_error():
@@ -40,10 +40,10 @@ def missing_requirements(is_root: bool, allow_other: bool) -> list[Requirement]:
     if not _may_mount():
         command = "docker run --cap-add SYS_ADMIN --security-opt apparmor=unconfined ..."
         found.append(Requirement("E011", "the right to mount (CAP_SYS_ADMIN)", command))
-    if is_root:
-        return found
     if shutil.which("fusermount3") is None:
         found.append(Requirement("E012", "fusermount3", "apt-get install fuse3, or your system's package of that name"))
+    if is_root:
+        return found
     if not _has_name():
         user = os.getuid()
         command = f"useradd --uid {user} NAME, as root"

@@ -106,11 +106,8 @@ def _check_content(setting: str, where: str, found: list[str]) -> None:
         )
 
 
-def lock_mount_path(path: Path, search_path: str) -> int:
-    """Unmount a dead LiteFS, then lock MOUNT_PATH like `lock_directory`. The directory must be empty.
-
-    `search_path` is the PATH with fusermount3.
-    """
+def lock_mount_path(path: Path) -> int:
+    """Unmount a dead LiteFS, then lock MOUNT_PATH like `lock_directory`. The directory must be empty."""
     where = f'LITEFS["MOUNT_PATH"]: {str(path)!r}'
     deadline = time.monotonic() + _EXIT_TIMEOUT
     while is_mounted(path):
@@ -119,7 +116,7 @@ def lock_mount_path(path: Path, search_path: str) -> int:
                 raise SupervisorError(f"{where} is in use by a LiteFS outside of this litefs_run. Stop it first.")
             time.sleep(0.05)
         else:
-            _unmount(where, path, search_path)
+            _unmount(where, path)
     if path.is_symlink():
         raise SupervisorError(f"{where} is a symbolic link. Set the path of the directory itself.")
     return lock_directory("MOUNT_PATH", path)
@@ -145,10 +142,9 @@ def _is_served(path: Path) -> bool:
     return True
 
 
-def _unmount(where: str, path: Path, search_path: str) -> None:
+def _unmount(where: str, path: Path) -> None:
     result = subprocess.run(
         unmount_command(path),
-        env=os.environ | {"PATH": search_path},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

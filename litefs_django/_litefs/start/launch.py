@@ -19,7 +19,7 @@ from litefs_django._litefs.config.generate import LEASE_KEY, ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
-from litefs_django._litefs.install import binary, fusermount
+from litefs_django._litefs.install import binary
 from litefs_django._litefs.install.requirements import missing_requirements
 from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.control import ProgressCallback
@@ -65,13 +65,9 @@ def prepare(
     _check_environment()
     litefs = _find_litefs(settings, [application, *on_primary])
     mount_path = real_mount_path(settings.mount_path)
-    search_path = os.environ.get("PATH", os.defpath)
     # Nothing is written before these locks are held: the files could belong to a node that is running.
     directory_locks = _lock_directories(settings)
-    if shutil.which("fusermount3") is None:
-        search_path = f"{_install_helper(settings)}:{search_path}"
-    # Install the helper first, because taking this lock may have to unmount a dead LiteFS.
-    directory_locks += (lock_mount_path(mount_path, search_path),)
+    directory_locks += (lock_mount_path(mount_path),)
     directories = prepare_shared_directories(settings)
     wait_for_address(settings, report)
     check_joining(settings)
@@ -96,7 +92,7 @@ def prepare(
         directory_settings=directory_settings,
         litefs=_mount_command(litefs, settings.run_path / LITEFS_CONFIG),
         litefs_as_replica=_mount_command(litefs, settings.run_path / _REPLICA_CONFIG),
-        search_path=search_path,
+        search_path=os.environ.get("PATH", os.defpath),
         application=application,
         backup=_prepare_backup(config, settings, litefs_url),
         on_primary=tuple(on_primary),
@@ -242,18 +238,6 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
         identity=config.identity,
     ).write(path)
     return (sys.executable, "-P", "-m", "litefs_django._litefs.backup", str(path))
-
-
-def _install_helper(settings: LiteFSSettings) -> Path:
-    """Install the bundled fusermount3 and return its directory. Raise SupervisorError if it cannot be executed."""
-    for directory in (settings.run_path / "bin", settings.data_path / "bin"):
-        fusermount.install_helper(directory)
-        if os.access(directory / "fusermount3", os.X_OK):  # False on file systems mounted noexec
-            return directory
-    raise SupervisorError(
-        f"fusermount3 is missing, and {settings.run_path} and {settings.data_path} are mounted noexec. "
-        "Install the system package fuse3."
-    )
 
 
 def become_supervisor(config: Path, *, is_verbose: bool) -> NoReturn:

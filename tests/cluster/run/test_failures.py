@@ -20,7 +20,6 @@ from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from tests.cluster.run.starting import without_raft
 from tests.support.applications import IDLE, READER, WRITERS, acknowledged, python
-from tests.support.bare_node import search_path
 from tests.support.machine import free_ports, mount_points, suspend, unmount
 from tests.support.node import DATABASE, Node
 from tests.support.plain import select, write
@@ -139,7 +138,7 @@ def test_stacked_dead_mounts(node: Node) -> None:
     (node.directory / "second.yml").write_text(config)
     with subprocess.Popen(
         [node.litefs["BINARY"], "mount", "-config", node.directory / "second.yml", "-skip-unmount"],
-        env={"PATH": search_path(node.directory)},
+        env={"PATH": os.environ["PATH"]},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     ) as litefs:
@@ -216,20 +215,6 @@ def test_blocked_stdout(node: Node) -> None:
     output, _ = node.process.communicate(timeout=20)
     assert node.process.returncode == 0
     assert set(re.findall(r"^(\S+) \| ", output.decode(), re.MULTILINE)) <= {"app", "litefs", "litefs_run"}
-
-
-@pytest.mark.exhaustive
-@without_raft
-def test_without_fusermount3(node: Node) -> None:
-    """As root, the bundled fusermount3 mounts and unmounts, also after a crash."""
-    node.environment["PATH"] = "/nonexistent"
-    node.start_and_wait()
-    assert (node.run_path / "bin" / "fusermount3").exists()
-    node.crash_litefs()
-    node.kill()
-    node.start_and_wait()
-    assert node.stop() == 0
-    node.assert_nothing_left()
 
 
 # Creates five orphaned processes.

@@ -38,13 +38,6 @@ for extra, names in extras._EXTRAS.items():
     assert ended.returncode == 0, ended.stderr
 
 
-def test_helper_of_a_running_node() -> None:
-    """Its `fusermount3` starts this file."""
-    helper = ROOT / "litefs_django" / "_litefs" / "install" / "fusermount.py"
-    ended = subprocess.run([sys.executable, "-I", "-S", helper, "a", "b"], capture_output=True, text=True, check=False)
-    assert ended.stderr == "fusermount3: expected one directory, got ['a', 'b']\n"
-
-
 def test_names_of_shared_files(tmp_path: Path) -> None:
     """Processes of both releases use the same locks, and find what the others have stored."""
     locks = file_lock.writer_lock_path, file_lock.commit_lock_path, file_lock.migration_lock_path

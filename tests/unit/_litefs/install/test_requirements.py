@@ -32,9 +32,9 @@ def test_nothing_is_missing() -> None:
     assert missing(is_root=False) == []
 
 
-def test_only_root_needs_no_fusermount3(tmp_path: Path) -> None:
+def test_missing_fusermount3(tmp_path: Path) -> None:
     (tmp_path / "fusermount3").unlink()
-    assert missing(is_root=True) == []
+    assert missing(is_root=True) == ["fusermount3"]
     assert missing(is_root=False) == ["fusermount3"]
 
 
