@@ -98,9 +98,8 @@ def test_valid_signature(site: Cluster) -> None:
 
 
 def test_request_without_an_envelope(site: Cluster) -> None:
-    """Format 1 sends none."""
     assert site.primary.fetch("POST", "/post/", BODY, [FORM, (HOP, hop(site.primary))]).status == 403
-    site.primary.wait_for_line("the node is too old: Stop all nodes, upgrade each, and start them.")
+    site.primary.wait_for_line("the header Litefs-Django-Envelope is missing")
     assert authors(site.primary) == []
 
 

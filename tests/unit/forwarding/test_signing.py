@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from litefs_django._litefs.peers.keys import derive_key
+from litefs_django.forwarding import signing
 from litefs_django.forwarding.signing import WINDOW, Hop, SignatureError, SignedParts, Signer, expiry
 
 SECRET = "a secret of the cluster that is long enough"
@@ -103,13 +104,14 @@ def test_repeated_header() -> None:
 
 
 def test_format_has_not_changed() -> None:
-    """Nodes of other releases verify these values."""
+    """Other releases with this version of forwarding verify these values."""
     hop = SIGNER.sign(replace(HOP, nonce="n1"), REQUEST)
     assert hop == (
         "WyJ3ZWIyIiwgIndlYjEiLCAiaHR0cHMiLCAiMjAzLjAuMTEzLjciLCAiYWIxMiIsIDE4MDAwMDAwMDAuMCwgMTgwMDAwMDAxMC4wLCAibjEiXQ"
-        ".JWdsyLdeg0U28pFWU0gsCyswcOkZLIguQck3ieEt1fY"
+        ".AdhToEdzk1AlDgrwopD0ajfmB_FpziMC6jmdEIlkDCI"
     )
-    assert SIGNER.sign_refusal(hop) == "sS7vPd3gg63cUcZ_buhIpowQtS0s3mWrdJvbJajcVsA"
+    assert SIGNER.sign_refusal(hop) == "cdhNUeoSHkGjACTVD8tPWKIxVJ1CeC8hmZjRtenJG6A"
+    assert SIGNER.decrypt("k_DZ2Ax28zAvcjGk.AnuXLpJQ7WUnaAUrvnmrqK8-5FE", hop) == b"data"
 
 
 def test_window() -> None:
@@ -140,15 +142,19 @@ def test_refusals() -> None:
         assert not SIGNER.is_refusal(wrong, hop)
 
 
-def test_encrypted_bytes_cannot_move_into_the_hop() -> None:
-    hop = SIGNER.sign(HOP, REQUEST)
-    # The cipher is its own inverse, so this data is encrypted as b"ab cde".
-    data = urlsafe_b64decode(SIGNER.encrypt(b"ab cde", hop).partition(".")[0])
-    value = SIGNER.encrypt(data, hop)
-    assert SIGNER.decrypt(value, hop) == data
-    mac = value.partition(".")[2]
+def test_a_nonce_is_never_repeated() -> None:
+    first, second = (SIGNER.encrypt(b"data", "hop").partition(".")[0] for _ in range(2))
+    assert first != second
+
+
+def test_another_version_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(signing, "_LABEL", "forwarding 0")
+    other = Signer([SECRET])
+    hop = other.sign(HOP, REQUEST)
+    refused(hop)
+    assert not SIGNER.is_refusal(other.sign_refusal(hop), hop)
     with pytest.raises(SignatureError):
-        SIGNER.decrypt(f"{urlsafe_b64encode(b'cde').decode()}.{mac}", f"{hop} ab")
+        SIGNER.decrypt(other.encrypt(b"data", hop), hop)
 
 
 def test_key_derivation_is_hkdf() -> None:
@@ -157,5 +163,5 @@ def test_key_derivation_is_hkdf() -> None:
     import hmac
 
     extracted = hmac.new(b"\0" * 32, b"s", hashlib.sha256).digest()
-    info = b"litefs_django forwarding 1 hop"
-    assert derive_key("s", "forwarding 1 hop") == hmac.new(extracted, info + b"\x01", hashlib.sha256).digest()
+    info = b"litefs_django a purpose"
+    assert derive_key("s", "a purpose") == hmac.new(extracted, info + b"\x01", hashlib.sha256).digest()
