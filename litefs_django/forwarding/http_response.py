@@ -1,10 +1,13 @@
-"""Reads the primary's response for http_client.py: the head in a thread, the body also in an event loop."""
+"""Reads the primary's response for http_client.py: the head in a thread, the body also in an event loop.
+
+h11 decodes the body, but does not get the head. It rejects headers that a view can send through uWSGI, such as a name
+with a space, a value with a form feed, or an invalid Content-Length.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import io
-import re
 import select
 import socket
 import ssl
@@ -12,8 +15,10 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
-from http.client import HTTPException, HTTPMessage, HTTPResponse, IncompleteRead, LineTooLong, UnknownProtocol
+from http.client import HTTPException, HTTPMessage, HTTPResponse, LineTooLong, UnknownProtocol
 from typing import Any, TypeVar
+
+import h11
 
 from litefs_django._litefs.replication.connection import wait_until_readable
 from litefs_django.forwarding.body import CHUNK_SIZE
@@ -35,7 +40,6 @@ _CONTINUE = 100
 _SWITCHING_PROTOCOLS = 101  # the only status below 200 that no other response follows
 _WITHOUT_BODY = (_SWITCHING_PROTOCOLS, 204, 304)
 _MIN_TIMEOUT = 0.001  # seconds; 0 would make the socket non-blocking
-_SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)[ \t]*(;.*)?")
 
 
 def is_readable(sock: socket.socket, timeout: float = 0.0) -> bool:
@@ -193,7 +197,7 @@ class ResponseBody(Iterator[bytes]):
         self._sock = sock
         self._file = response.fp
         self._release = release
-        self._decoder = _Chunked() if response.chunked else _Plain(response.length)
+        self._decoder = _BodyDecoder(is_chunked=response.chunked, length=response.length)
         self._is_released = False
         self._lock = threading.Lock()
 
@@ -269,69 +273,31 @@ class ResponseBody(Iterator[bytes]):
         return is_first
 
 
-class _Plain:
-    """Finds the end of a body of this length. Without a length, the body ends with the connection."""
+class _BodyDecoder:
+    """Decodes a body in chunks, of a known length, or up to the end of the connection.
 
-    def __init__(self, length: int | None) -> None:
-        self._left = length
+    http.client's decoder cannot continue after a read that would block.
+    """
+
+    def __init__(self, *, is_chunked: bool, length: int | None) -> None:
+        head = b"HTTP/1.1 200 OK\r\n"
+        if is_chunked:
+            head += b"Transfer-Encoding: chunked\r\n"
+        elif length is not None:
+            head += b"Content-Length: %d\r\n" % length
+        self._parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_LINE_LENGTH)
+        self._parser.receive_data(head + b"\r\n")
         self.is_complete = length == 0
 
     def feed(self, data: bytes) -> bytes:
-        """Return the part of the body in `data`, which is empty at the end of the connection."""
-        if self._left is None:
-            self.is_complete = not data
-            return data
-        if not data:
-            raise IncompleteRead(b"", self._left)
-        part = data[: self._left]
-        self._left -= len(part)
-        self.is_complete = self._left == 0
-        return part
-
-
-class _Chunked:
-    """Decodes chunks (RFC 9112, 7.1). http.client's decoder cannot continue after a read that would block."""
-
-    def __init__(self) -> None:
-        self.is_complete = False
-        self._buffer = bytearray()
-        self._left = 0  # bytes of the current chunk
-        self._on_line: Callable[[bytes], None] = self._begin_chunk
-
-    def feed(self, data: bytes) -> bytes:
-        """Return the part of the body in `data`, which is empty at the end of the connection."""
-        if not data:
-            raise IncompleteRead(b"")
-        self._buffer += data
+        """Return the part of the body in `data`, which is empty at the end of the connection. Raise HTTPException."""
+        self._parser.receive_data(data)
         parts = []
-        while self._buffer and not self.is_complete:
-            if self._left:
-                parts.append(self._take(self._left))
-                self._left -= len(parts[-1])
-            elif length := self._buffer.find(b"\n") + 1:
-                self._on_line(bytes(self._take(length).strip()))
-            elif len(self._buffer) > MAX_LINE_LENGTH:
-                raise LineTooLong("chunk size")
-            else:
-                break
+        try:
+            while not self.is_complete and (event := self._parser.next_event()) is not h11.NEED_DATA:
+                if isinstance(event, h11.Data):
+                    parts.append(event.data)
+                self.is_complete = isinstance(event, h11.EndOfMessage)
+        except h11.RemoteProtocolError as error:
+            raise HTTPException(str(error)) from error
         return b"".join(parts)
-
-    def _take(self, length: int) -> bytearray:
-        taken = self._buffer[:length]
-        del self._buffer[:length]
-        return taken
-
-    def _begin_chunk(self, line: bytes) -> None:
-        size = _SIZE_LINE.fullmatch(line)
-        if size is None:
-            raise HTTPException("invalid chunk size")
-        self._left = int(size[1], 16)
-        self._on_line = self._end_chunk if self._left else self._skip_trailer
-
-    def _end_chunk(self, line: bytes) -> None:
-        if line:
-            raise HTTPException("a chunk is longer than its size")
-        self._on_line = self._begin_chunk
-
-    def _skip_trailer(self, line: bytes) -> None:
-        self.is_complete = not line

@@ -11,6 +11,8 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+import h11
+
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -48,41 +50,55 @@ async def serve_http(listener: socket.socket, handle: Handler) -> None:
 
 
 async def _serve_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handle: Handler) -> None:
-    with closing(writer), suppress(OSError, EOFError):  # the client has closed the connection
-        while request := await _read_request(reader):
-            try:
-                response = await handle(request)
-            except Exception:
-                logger.exception("Internal error in %s %s", request.method, request.path)
-                response = Response("Internal error", status=500)
-            writer.write(_encode(response))
-            await writer.drain()
-        writer.write(_encode(Response("Invalid request", status=400)))
+    connection = h11.Connection(h11.SERVER)
+    # The client has closed the connection, or has sent HEAD, which neither LiteFS nor the supervisor does.
+    with closing(writer), suppress(OSError, h11.LocalProtocolError):
+        try:
+            while request := await _read_request(connection, reader):
+                response = await _respond(request, handle)
+                writer.write(_encode(connection, response))
+                await writer.drain()
+                if connection.our_state is h11.MUST_CLOSE:
+                    return
+                connection.start_next_cycle()
+        except h11.RemoteProtocolError as error:
+            writer.write(_encode(connection, Response(f"Invalid request: {error}", status=400)))
 
 
-async def _read_request(reader: asyncio.StreamReader) -> Request | None:
-    """Return the next request; None if it is invalid. Both clients send the length of each body."""
+async def _read_request(connection: h11.Connection, reader: asyncio.StreamReader) -> Request | None:
+    """Return the next request; None at the end of the connection. Raise h11.RemoteProtocolError."""
+    head = await _next_event(connection, reader)
+    if not isinstance(head, h11.Request):
+        return None
+    body = b""
+    while isinstance(event := await _next_event(connection, reader), h11.Data):
+        body += event.data
+        if len(body) > _MAX_BODY:
+            raise h11.RemoteProtocolError("the body is too large")
+    path, _, query = head.target.decode().partition("?")
+    return Request(head.method.decode(), unquote(path), dict(parse_qsl(query, keep_blank_values=True)), body)
+
+
+async def _next_event(connection: h11.Connection, reader: asyncio.StreamReader) -> object:
+    while (event := connection.next_event()) is h11.NEED_DATA:
+        connection.receive_data(await reader.read(_MAX_BODY))
+    return event
+
+
+async def _respond(request: Request, handle: Handler) -> Response:
     try:
-        head = await reader.readuntil(b"\r\n\r\n")
-        first, *lines = head.decode().strip().split("\r\n")
-        method, target, _ = first.split(" ")
-        headers = dict(line.lower().split(":", 1) for line in lines)
-        size = int(headers.get("content-length", 0))
-    except (ValueError, asyncio.LimitOverrunError):
-        return None
-    if "transfer-encoding" in headers or not 0 <= size <= _MAX_BODY:
-        return None
-    path, _, query = target.partition("?")
-    body = await reader.readexactly(size)
-    return Request(method, unquote(path), dict(parse_qsl(query, keep_blank_values=True)), body)
+        return await handle(request)
+    except Exception:
+        logger.exception("Internal error in %s %s", request.method, request.path)
+        return Response("Internal error", status=500)
 
 
-def _encode(response: Response) -> bytes:
+def _encode(connection: h11.Connection, response: Response) -> bytes:
     body = response.text.encode()
     content_type = "application/json" if response.status == 200 else "text/plain"
-    head = (
-        f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}\r\n"
-        f"Content-Type: {content_type}; charset=utf-8\r\n"
-        f"Content-Length: {len(body)}\r\n\r\n"
+    head = h11.Response(
+        status_code=response.status,
+        reason=HTTPStatus(response.status).phrase,
+        headers=[("Content-Type", f"{content_type}; charset=utf-8"), ("Content-Length", str(len(body)))],
     )
-    return head.encode() + body
+    return connection.send(head) + connection.send(h11.Data(body)) + connection.send(h11.EndOfMessage())

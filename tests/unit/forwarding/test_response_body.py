@@ -4,14 +4,14 @@ from http.client import HTTPException
 
 import pytest
 
-from litefs_django.forwarding.http_response import MAX_LINE_LENGTH, _Chunked
+from litefs_django.forwarding.http_response import MAX_LINE_LENGTH, _BodyDecoder
 
 CHUNKS = b"2;name=value\r\n\r\n\r\nA \r\n0123456789\r\n0\r\nTrailer: 1\r\n\r\n"
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, len(CHUNKS)])
 def test_chunks_in_reads_of_any_size(size: int) -> None:
-    decoder = _Chunked()
+    decoder = _BodyDecoder(is_chunked=True, length=None)
     body = b""
     for start in range(0, len(CHUNKS), size):
         assert not decoder.is_complete
@@ -24,4 +24,4 @@ def test_chunks_in_reads_of_any_size(size: int) -> None:
 )
 def test_broken_chunks(data: bytes) -> None:
     with pytest.raises(HTTPException):
-        _Chunked().feed(data)
+        _BodyDecoder(is_chunked=True, length=None).feed(data)

@@ -28,16 +28,29 @@ async def exchange(data: bytes) -> bytes:
     return answer
 
 
+PUT = b"PUT /%C3%A4?a=b+c HTTP/1.1\r\nHost: lease\r\n"
+
+
 async def test_a_connection_continues_after_an_error() -> None:
-    answer = await exchange(b"GET / HTTP/1.1\r\n\r\nPUT /%C3%A4?a=b+c HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}")
+    answer = await exchange(b"GET / HTTP/1.1\r\nHost: lease\r\n\r\n" + PUT + b"Content-Length: 2\r\n\r\n{}")
     assert answer.startswith(b"HTTP/1.1 500 ")
     assert answer.decode().endswith("Content-Length: 14\r\n\r\nPUT /ä b c {}")
 
 
-@pytest.mark.parametrize("header", [b"x", b"Content-Length: -1", b"Content-Length: 99999", b"Transfer-Encoding: x"])
-async def test_an_invalid_request_is_refused(header: bytes) -> None:
-    assert (await exchange(b"PUT /?a=b HTTP/1.1\r\n" + header + b"\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
+async def test_the_client_can_end_the_connection() -> None:
+    answer = await exchange(PUT + b"Connection: close\r\n\r\n" + PUT + b"\r\n")
+    assert answer.count(b"HTTP/1.1 200 ") == 1
 
 
-async def test_an_incomplete_request_does_not_run() -> None:
-    assert await exchange(b"PUT /?a=b HTTP/1.1\r\nContent-Length: 2\r\n\r\n{") == b""
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"x\r\n\r\n",
+        b"Content-Length: -1\r\n\r\n",
+        b"Transfer-Encoding: x\r\n\r\n",
+        pytest.param(b"Content-Length: 2\r\n\r\n{", id="incomplete"),
+        pytest.param(b"Content-Length: 70000\r\n\r\n" + bytes(70_000), id="large"),
+    ],
+)
+async def test_an_invalid_request_is_refused(rest: bytes) -> None:
+    assert (await exchange(PUT + rest)).startswith(b"HTTP/1.1 400 ")
