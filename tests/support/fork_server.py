@@ -49,7 +49,6 @@ PRELOADED = (
     "gunicorn.app.wsgiapp",
     "packaging.requirements",
     "psutil",
-    "pysyncobj",
     "tarfile",
     "tomllib",
     "uvicorn",

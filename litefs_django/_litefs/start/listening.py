@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import errno
-import glob
-import os
 import socket
 import time
 from collections.abc import Callable
@@ -13,6 +11,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 
+import psutil
 import yaml
 
 from litefs_django._litefs.config.generate import ConfigGenerator
@@ -40,7 +39,6 @@ _PRIVATE = (
 )
 _DNS_TIMEOUT = 3.0  # seconds
 _ADDRESS_INTERVAL = 0.5  # seconds between two attempts to use the address
-_LISTEN = "0A"  # in /proc/net/tcp (proc_pid_net(5)): TCP_LISTEN of the kernel's tcp_states.h
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,52 +176,31 @@ def _resolve(host: str) -> list[Address]:
 
 def _listening_process(port: int) -> int | None:
     """Return the pid of the process that listens on this port; None if it runs as another user."""
-    sockets = _listening_sockets(port)
-    # glob skips the processes that have ended, or belong to another user.
-    for descriptor in glob.iglob("/proc/[0-9]*/fd/*"):
-        with suppress(OSError):  # it was closed meanwhile
-            if os.readlink(descriptor) in sockets:
-                return int(descriptor.split("/")[2])
+    for connection in psutil.net_connections("tcp"):
+        is_listener = connection.status == psutil.CONN_LISTEN and connection.laddr and connection.laddr.port == port
+        if is_listener and connection.pid is not None:
+            return connection.pid
     return None
-
-
-def _listening_sockets(port: int) -> set[str]:
-    """Return the sockets that listen on this port, named as the links in /proc/PID/fd name them."""
-    sockets = set()
-    for table in ("tcp", "tcp6"):
-        try:
-            rows = Path(f"/proc/net/{table}").read_text().splitlines()[1:]
-        except OSError:
-            # A kernel without IPv6 has no table for it.
-            continue
-        for row in rows:
-            fields = row.split()
-            local_port = int(fields[1].rpartition(":")[2], 16)
-            state = fields[3]
-            inode = fields[9]
-            if state == _LISTEN and local_port == port:
-                sockets.add(f"socket:[{inode}]")
-    return sockets
 
 
 def _command(pid: int) -> str:
     """Return ", NAME" with the name of a process; "" if it has ended."""
     try:
-        name = Path(f"/proc/{pid}/comm").read_text().strip()
-    except OSError:
+        return f", {psutil.Process(pid).name()}"
+    except psutil.Error:
         return ""
-    return f", {name}"
 
 
 def _data_path(pid: int) -> Path | None:
     """Return `data.dir` from the configuration of a `litefs mount` process; None for other processes."""
     try:
-        argv = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+        process = psutil.Process(pid)
+        argv = process.cmdline()
         if "mount" not in argv or "-config" not in argv:
             return None
         # The path may be relative to the directory of the process.
-        config = Path(f"/proc/{pid}/cwd", argv[argv.index("-config") + 1])
+        config = Path(process.cwd(), argv[argv.index("-config") + 1])
         return Path(yaml.safe_load(config.read_text("utf-8"))["data"]["dir"])
-    except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
+    except (psutil.Error, OSError, ValueError, LookupError, TypeError, yaml.YAMLError):
         # The process has ended, or is another program with such arguments.
         return None
