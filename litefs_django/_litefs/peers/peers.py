@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection
-from importlib.util import find_spec
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.positions import Position
@@ -68,10 +67,6 @@ def peers_from_settings(settings: LiteFSSettings) -> Peers:
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if packages are required but not installed."""
-    # Format 2 and older do not require lz4, so it can be missing after an upgrade without pip.
-    if find_spec("lz4") is None:
-        message = "needs lz4, which is not installed here."
-        return SettingProblem("E050", "LITEFS", message, f"Run: {pip_command(['lz4'])}")
     for extra, key, value, is_used in (
         ("raft", "LEADER_ELECTION", settings.leader_election, settings.has_lease_process),
         ("backup", "BACKUP", settings.backup, settings.backup is not None),

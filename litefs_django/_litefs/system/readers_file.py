@@ -32,15 +32,13 @@ def reset(run_path: Path) -> None:
 
 
 class ReadersFile:
-    """The mapped file. A supervisor of format 6 creates none: then `is_shared` is False, and the words are private."""
+    """The mapped file. Without litefs_run there is none, and the words are private."""
 
     def __init__(self, run_path: Path) -> None:
         try:
             self._words = map_words(run_path / NAME, _WORD_COUNT, is_writable=True)
-            self.is_shared = True
         except (FileNotFoundError, PermissionError, ValueError):  # ValueError: the file is just being created
             self._words = private_words(_WORD_COUNT)
-            self.is_shared = False
 
     @property
     def urgent_since(self) -> int:

@@ -70,9 +70,7 @@ class TestExtra:
         assert "E050" not in ids(run())
 
 
-@pytest.mark.parametrize(
-    ("missing", "fix"), [(("cryptography", "pysyncobj"), "cryptography>=42"), (("lz4",), "lz4>=4.3")]
-)
+@pytest.mark.parametrize(("missing", "fix"), [(("cryptography", "pysyncobj"), "cryptography>=42")])
 def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str, ...], fix: str) -> None:
     (tmp_path / "project.py").write_text(
         f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['litefs_django']\nLITEFS = {raft(3)!r}\n"

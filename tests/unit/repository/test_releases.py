@@ -18,7 +18,6 @@ from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.synchronous import spool
 from litefs_django._litefs.system import file_lock, readers_file
 from tests.released import LAST, unpack
-from tests.support.machine import ROOT
 
 
 def test_the_last_release_deploys_the_packages_that_it_needs(tmp_path: Path) -> None:

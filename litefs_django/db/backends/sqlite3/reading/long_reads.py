@@ -205,11 +205,7 @@ def _readers_file(file: DatabaseFile) -> ReadersFile:
 
 def _do_writes_wait(file: DatabaseFile) -> bool:
     """Return True if the cluster can save nothing until this node's LiteFS gets its lock."""
-    readers_file = _readers_file(file)
-    if not readers_file.is_shared:
-        # A supervisor of format 6 shows only that no node has the lease.
-        return file.node_file.holder() == 0
-    return readers_file.seconds_urgent() > _MIN_URGENCY
+    return _readers_file(file).seconds_urgent() > _MIN_URGENCY
 
 
 class LongReads:
