@@ -1,56 +1,89 @@
-"""This code opens what the clusters of earlier releases have written (tests/released/frozen.py)."""
+"""Nodes of this code start on what the clusters of earlier releases have written (tests/released/frozen.py)."""
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
-from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from litefs_django.directories.database import NAME as DIRECTORIES
 from tests.released import frozen
+from tests.released.frozen import Archive, Facts, Tables
 from tests.support.backups import wait_until_stored
+from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.health import wait_until_healthy
 from tests.support.node import DATABASE, Node
-from tests.support.stored_data import data_of, stored_data
+from tests.support.stored_data import content, data_of, stored_data
+from tests.support.variants import exhaustive, slow
 from tests.support.visitor import Outcome, Visitor
 
-
-def restored_tags(node: Node, copy: Path, *options: str) -> list[str]:
-    node.succeed("litefs_restore", "default", "--output", str(copy), *options)
-    with closing(sqlite3.connect(copy)) as connection:
-        return [name for (name,) in connection.execute("SELECT name FROM cluster_tag ORDER BY id")]
+OLDEST, *BETWEEN, NEWEST = frozen.WITH_RAFT
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", frozen.commits())
-def test_all_data_opens(make_cluster: MakeCluster, tmp_path: Path, commit: str) -> None:
-    cluster = make_cluster(**frozen.cluster_options(tmp_path))
-    facts = frozen.thaw(commit, cluster)
-    former, standby = cluster.node(facts.primary), cluster.node(facts.standby)
+def thaw(make_cluster: MakeCluster, archive: Archive, directory: Path, **options: Any) -> tuple[Cluster, Facts]:
+    """Return nodes that have the archive's data, and have not started. No moment of their backup expires."""
+    if archive.has_backup:
+        options["BACKUP_KEEP"] = None
+    cluster = make_cluster(**frozen.cluster_options(archive, directory), **options)
+    return cluster, frozen.thaw(archive, directory)
 
-    # This comes first, because a running node deletes the moments that are older than the retention.
-    moment = datetime.fromtimestamp(facts.moment, UTC).isoformat()
-    assert restored_tags(standby, tmp_path / "earlier.sqlite3", "--at", moment) == facts.tags[:1]
 
-    # Without the former primary, the last write can only come from the spool.
-    cluster.start(nodes=cluster.others(former))
-    assert cluster.primary is standby
-    assert standby.found("from the spool before taking over")
-    assert standby.lease_status()["state"]["cluster_id"] == facts.cluster_id
-    cluster.start()
-
-    visit = Visitor().tag(former)
-    assert visit.outcome is Outcome.ACKNOWLEDGED, visit
-    tags = [*facts.tags, visit.name]
-    cluster.wait_equal(DATABASE, DIRECTORIES)
+def check_all_data(cluster: Cluster, archive: Archive, facts: Facts) -> None:
+    """Compare each node with the facts. Then write, and compare the backup."""
+    cluster.wait_equal(*facts.databases)
+    assert cluster.primary.lease_status()["state"]["cluster_id"] == facts.cluster_id
     for node in cluster.nodes:
-        assert node.tags() == tags
-        assert (node.media / frozen.SHARED_FILE).read_text() == frozen.SHARED_TEXT
-    assert stored_data(former, "show") == data_of(frozen.UPLOAD)
+        assert node.tags() == facts.tags
+        assert {name: frozen.tables(node.database(name)) for name in facts.databases} == facts.databases
+    laggard = cluster.node(facts.laggard)
+    check_files(laggard, archive, facts)
 
-    wait_until_stored(standby)
-    assert restored_tags(standby, tmp_path / "latest.sqlite3") == tags
-    standby.succeed("litefs_backups", "--verify")
+    visitor = Visitor(frozen.VISITOR)
+    visitor.cookies = dict(facts.cookies)
+    read = visitor.read(laggard)
+    assert (read.value, read.session) == (facts.counter, facts.counter), read
+    wrote = visitor.write(laggard)
+    assert (wrote.outcome, wrote.value) == (Outcome.ACKNOWLEDGED, facts.counter + 1), wrote
+
+    if archive.has_backup:
+        check_backup(cluster.primary, facts)
+    wait_until_healthy(cluster.primary)
+
+
+def check_files(node: Node, archive: Archive, facts: Facts) -> None:
+    if archive.has_uploads:
+        assert stored_data(node, "show") == data_of(frozen.UPLOAD)
+        assert node.fetch("GET", facts.upload_url).body == content(frozen.UPLOAD)
+    if archive.has_directories:
+        assert (node.media / frozen.SHARED_FILE).read_text() == frozen.SHARED_TEXT
+    if archive.has_signed_urls:
+        assert frozen.open_signed_urls(node, facts) == facts.signed_in_database | facts.signed_in_directory
+
+
+def check_backup(primary: Node, facts: Facts) -> None:
+    """This code continues the backup, and each earlier moment remains."""
+    for database in facts.databases:
+        wait_until_stored(primary, database)
+    assert restored_tables(primary) == frozen.tables(primary.database(DATABASE))
+    assert {moment: restored_tables(primary, "--at", moment) for moment in facts.moments} == facts.moments
+    primary.succeed("litefs_backups", "--verify")
+
+
+def restored_tables(node: Node, *options: str) -> Tables:
+    copy = node.directory / "restored.sqlite3"
+    copy.unlink(missing_ok=True)
+    node.succeed("litefs_restore", "default", "--output", str(copy), *options)
+    return frozen.tables(copy)
+
+
+@pytest.mark.parametrize("archive", [slow(OLDEST), *map(exhaustive, BETWEEN), slow(NEWEST)], ids=str)
+def test_all_data_opens(make_cluster: MakeCluster, tmp_path: Path, archive: Archive) -> None:
+    cluster, facts = thaw(make_cluster, archive, tmp_path)
+    if archive.has_spool:
+        # Without the former primary, the last write can only come from the spool.
+        cluster.start(nodes=cluster.others(cluster.node(facts.primary)))
+        assert cluster.primary.name == facts.successor
+        assert cluster.primary.found("from the spool before taking over")
+    cluster.start()
+    check_all_data(cluster, archive, facts)

@@ -1,4 +1,7 @@
-"""Earlier releases, each named after its commit. This code opens the data of all of them."""
+"""Earlier releases, each named after its commit. This code opens the data of all of them.
+
+Their nodes import this module, too. So it imports nothing from litefs_django.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,7 @@ from configparser import ConfigParser
 from importlib import metadata
 from pathlib import Path
 
-from litefs_django._litefs.system import system_calls
-from tests.support.machine import ROOT
+_ROOT = Path(__file__).parents[2]
 
 # Oldest first. CONTRIBUTING.md numbers their formats, and tests/README.md says how to add one.
 RELEASES = (
@@ -41,18 +43,14 @@ os.copy_file_range = lambda source, target, count: os.sendfile(target, source, N
 """
 
 
-def since(oldest: str) -> tuple[str, ...]:
-    """Return this release and all later ones."""
-    return RELEASES[RELEASES.index(oldest) :]
-
-
 def unpack(release: str, directory: Path) -> Path:
     """Unpack the package `litefs_django` of a release from git's history. Return `directory`, for PYTHONPATH."""
     with tarfile.open(fileobj=io.BytesIO(_git("archive", release, "litefs_django"))) as archive:
         extract(archive, directory)
     _write_metadata(release, directory)
     if release == FIRST and not hasattr(os, "memfd_create"):
-        (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(system_calls.__file__))
+        calls = _ROOT / "litefs_django/_litefs/system/system_calls.py"
+        (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(str(calls)))
     return directory
 
 
@@ -62,7 +60,7 @@ def extract(archive: tarfile.TarFile, directory: Path) -> None:
 
 
 def _git(*arguments: str) -> bytes:
-    ended = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False)
+    ended = subprocess.run(["git", *arguments], cwd=_ROOT, capture_output=True, check=False)
     if ended.returncode != 0:
         raise RuntimeError(f"Running an earlier release needs a complete clone. {ended.stderr.decode()}")
     return ended.stdout

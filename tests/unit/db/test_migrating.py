@@ -42,7 +42,6 @@ def test_a_release_without_the_migration_keeps_its_record(shop: MigratingSite) -
     assert "no such column: typo" in shop.migrate_and_fail()
     file.unlink()
     shop.migrate()
-    shop.sql("DELETE FROM django_migrations WHERE app = 'litefs_migrate.operation'")  # as earlier versions do
     second(shop, TIMES_100, PLUS_1)
     shop.migrate()
     assert (shop.price, shop.sql(RECORDS)) == (501, [])

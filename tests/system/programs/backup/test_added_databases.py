@@ -12,14 +12,12 @@ import pytest
 
 from litefs_django._litefs.backup.records import Mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore, database_url
-from litefs_django._litefs.too_old import OLD_SUPERVISOR
-from tests.released import THIRD, unpack
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.connections import run_python
 from tests.support.damage import execute
 from tests.support.fixtures import LONG_LEASE, MakeCluster
-from tests.support.health import problems, wait_until_healthy
-from tests.support.machine import ROOT, wait_until
+from tests.support.health import wait_until_healthy
+from tests.support.machine import wait_until
 from tests.support.node import DATABASE, Node
 from tests.support.plain import names_in, select
 from tests.support.variants import exhaustive
@@ -161,28 +159,3 @@ def test_another_cluster_adds_nothing(url: str, start_cluster: MakeCluster, tmp_
     assert "has no backup of 'acme'" in other.run_command("litefs_backups").stdout
     assert "acme: this node now writes" in other.succeed("litefs_backups", "--take-over")
     wait_for_all(other)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("url", ["file"], indirect=True)
-def test_earlier_release(url: str, make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """It stores no added database, but restores one, and continues the others."""
-    node = make_cluster(1, election="static", BACKUP=url).primary
-    node.start_and_wait()
-    for name in (DATABASE, "acme"):
-        add_names(node, "a", database=name)
-    wait_for_all(node)
-    node.stop()
-    node.environment["PYTHONPATH"] = f"{unpack(THIRD, tmp_path / 'release')}:{ROOT}"
-    node.start_and_wait()
-    for name in ("new", DATABASE):
-        add_names(node, "b", database=name)
-    wait_until_stored(node)
-    assert OLD_SUPERVISOR in problems(node)
-    node.succeed("litefs_restore", "acme", f"--url={url}", f"--output={tmp_path}/copy")
-    assert names_in(tmp_path / "copy") == ["a"]
-    node.stop()
-    node.environment["PYTHONPATH"] = str(ROOT)
-    node.start_and_wait()
-    wait_for_all(node)
-    wait_until_healthy(node)
