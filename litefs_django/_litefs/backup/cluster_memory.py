@@ -20,7 +20,7 @@ class ClusterMemory:
     """This process's knowledge of its cluster. LiteFS chooses a random id at each start (store.go, NewStore).
 
     - `own_ids`: the ids of this node's LiteFS since this process started; `own_id`: the last one
-    - `followed`: the names of the primaries that this node has followed since then; `primary`: the present one
+    - `has_followed`: True if this node has followed a primary since then; `primary`: the present one
     - `has_peers`: True if other nodes can become the primary
     - `ended`: the tokens of owners that this process has watched until they counted as gone
     - the other fields: this node's values for Mark
@@ -34,7 +34,7 @@ class ClusterMemory:
     nodes: dict[str, str] = field(default_factory=dict)
     own_ids: set[str] = field(default_factory=set)
     own_id: str = ""
-    followed: set[str] = field(default_factory=set)
+    has_followed: bool = False
     primary: str | None = None
     has_peers: bool = False
     ended: set[str] = field(default_factory=set)
@@ -43,9 +43,6 @@ class ClusterMemory:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
         if mark.token == self.token:
             return True
-        if mark.nodes is None:
-            # Format 2 does not record the nodes.
-            return mark.node in self.followed and mark.cluster in (None, self.cluster)
         return not self.own_ids.isdisjoint(mark.nodes.values())
 
     def is_other_cluster(self, mark: Mark) -> bool:
@@ -62,7 +59,7 @@ class ClusterMemory:
         self.own_ids.add(own.node_id)
         self.own_id = own.node_id
         if not own.is_primary and own.primary:
-            self.followed.add(own.primary)
+            self.has_followed = True
         if own.is_primary:
             others = [name for name in peers.urls if name != self.name]
             found = call_for_each(others, partial(peers.find_info, timeout=_TIMEOUT), _TIMEOUT)

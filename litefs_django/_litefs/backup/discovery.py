@@ -27,8 +27,6 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
         if catalog.mark is None:  # Litestream's own files have no term
             return any(catalog.header(file).term for file in catalog.all_snapshots[-1:])
         site = catalog.mark.site
-        if site is None:  # format 3 and older have no added databases
-            return False
         if not site and not configured:  # a site that has only added databases
             return True
         return not set(site).isdisjoint(configured)

@@ -185,7 +185,7 @@ class Job:
             self._successor.safeguards.interrupt()
         if role is Role.REPLICA:
             self._end_ownership()
-            if self._cluster.followed:  # the primary decides now, and this node has its transactions
+            if self._cluster.has_followed:  # the primary decides now, and this node has its transactions
                 self._record.remember(refusal="")
             self._report.publish_replica()
 

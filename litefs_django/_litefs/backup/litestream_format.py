@@ -7,7 +7,7 @@ Litestream ignores, contain LiteFS's checksums of the database:
 - `salts`: the checksum before the first one. If it is set, the WAL offset must not be 0.
 
 The last 20 bytes of the header, which Litestream ignores as well, contain the other fields of StoredHeader and a CRC-32
-of the header: a restore reads only the header of most files. They are zeros in the files of format 2.
+of the header: a restore reads only the header of most files.
 """
 
 from __future__ import annotations
@@ -51,13 +51,22 @@ class StoredHeader(Header):
     """The header of a file in the backup.
 
     - `begin`: the time of the first transaction; 0 if it is unknown
-    - `term`: the number of the owner that has written the file; 0 in format 2
+    - `term`: the number of the owner that has written the file
     - `ends_second`: True if no transaction follows in the second of the last one
+
+    The other fields are not stored. Only old_formats.py sets them to False.
+
+    - `is_begin_exact`: False if `begin` is rounded down to a second
+    - `has_checksum`: False if only the checksum of the whole file covers the header
+    - `is_end_recorded`: False if the owner did not record until when its last transaction was the newest
     """
 
     begin: int = 0
     term: int = 0
     ends_second: bool = False
+    is_begin_exact: bool = True
+    has_checksum: bool = True
+    is_end_recorded: bool = True
 
     @property
     def until(self) -> int:

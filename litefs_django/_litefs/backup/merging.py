@@ -135,7 +135,7 @@ class Merger:
                 raise DamagedBackup(f"{file} in {self._store.url} is from a former primary.", file.path)
         first = headers[0]
         last = headers[-1]
-        begin = first.begin if first.term else 0  # format 2 records only the second
+        begin = first.begin if first.is_begin_exact else 0
         header = replace(last, first=first.first, before=first.before, begin=begin)
         # The result has no more pages than its sources. Only an upper limit is needed, so the margin is generous.
         max_size = 2 * sum(file.size for file in files)

@@ -15,7 +15,7 @@ from litefs_django._litefs.system.json_records import from_json
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """This node's part in the backup. Format 5 and older have only the first three fields.
+    """This node's part in the backup.
 
     - `token`, `last`: its last process that was the owner, and the highest TXID that it has begun to store
     - `refusal`: why it does not take over; `needs_consent`: True if the owner's node can end that refusal
@@ -50,7 +50,6 @@ class NodeRecord:
 
     def __init__(self, data_path: Path, database: str, url: str) -> None:
         self._url = url
-        # Format 2 uses only this first file.
         self._known_url = data_path / "backup" / database
         self._memory = data_path / "backup-memory" / database
         self._permit = data_path / "backup-permit" / database

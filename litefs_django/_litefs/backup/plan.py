@@ -14,7 +14,7 @@ from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotI
 from litefs_django._litefs.backup.litestream_format import MAX_SKEW, SECOND, StoredHeader
 from litefs_django._litefs.backup.store import SNAPSHOTS, StoredFile
 
-# In format 2, the time of a snapshot is that of the end of its copy.
+# A snapshot's time can be that of the end of its copy, which is at most this much later than its last transaction.
 _COPY_TIME = 3600 * SECOND
 
 
@@ -84,8 +84,7 @@ def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
     if time is None:
         is_proved = is_newest
     else:
-        # Format 2 does not record its end.
-        is_last_known = is_newest and not end.term and history.end is None
+        is_last_known = is_newest and not end.is_end_recorded and history.end is None
         is_proved = not is_cut_off and (is_last_known or time <= _proved_until(catalog, history, end, chain, following))
     if is_proved:
         return Plan(history, files, end, is_newest, is_current=history is catalog.histories[-1])
@@ -134,8 +133,8 @@ def _proved_until(
         is_next = (header.first, header.before) == (end.last + 1, end.after)
         if not is_next or not header.begin:
             continue
-        if not header.term:
-            catalog.store.verify(file)  # its header has no checksum
+        if not header.has_checksum:
+            catalog.store.verify(file)
         # The next transaction cannot be later than now, or than a snapshot that contains it.
         latest = clock.time() * SECOND
         if following is not None and following.last >= file.last:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from litefs_django._litefs.backup.errors import BackupError, DamagedBackup
+from litefs_django._litefs.backup.old_formats import complete_mark
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.system.json_records import from_json
 
@@ -17,7 +18,7 @@ SILENCE = 45.0  # seconds without a new mark after which the owner counts as gon
 _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
-_VERSION = 2  # of the mark; format 6 and older write 1 while the backup has only history 0
+_VERSION = 2  # of the mark
 
 
 class End(NamedTuple):
@@ -50,15 +51,15 @@ class HistoryStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """The node that writes the backup. Format 2 has only the first five fields.
+    """The node that writes the backup.
 
     - `token`: differs for each process
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
     - `term`: grows with each takeover
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
-    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None in format 2
+    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node
     - `place`: identifies its DATA_PATH until the machine restarts
-    - `site`: the databases in its settings, which tell two sites with one URL apart; None in format 3 and older
+    - `site`: the databases in its settings, which tell two sites with one URL apart
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
     - `uploading_at`, `unfinished_at`: Unix times of a running upload in parts, and of the last one that was cut off
     """
@@ -73,9 +74,9 @@ class Mark:
     start: HistoryStart | None = None
     end: End | None = None
     takeovers: tuple[Takeover, ...] = ()
-    nodes: Mapping[str, str] | None = None
+    nodes: Mapping[str, str] = field(default_factory=dict)
     place: str = ""
-    site: Sequence[str] | None = None
+    site: Sequence[str] = ()
     written_at: float | None = None
     uploading_at: float | None = None
     unfinished_at: float | None = None
@@ -102,12 +103,9 @@ def read_mark(store: BackupStore) -> Mark | None:
         values = store.read_json(_MARK)
         if values["version"] > _VERSION:
             raise BackupError(f"{store.url} was written by a newer version of litefs_django. Upgrade this node.")
-        if "crc" in values:
-            values |= _as_tuples(values["end"], values["takeovers"])
-            values["start"] = values["start"] and _as_start(*values["start"])
-        elif "term" in values:
-            # Only a mark of format 2 has no checksum, and it has no term either. So this one is damaged.
-            return None
+        values = complete_mark(values, store.url)
+        values |= _as_tuples(values["end"], values["takeovers"])
+        values["start"] = values["start"] and _as_start(*values["start"])
         return from_json(Mark, values)
     return None
 

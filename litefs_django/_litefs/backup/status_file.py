@@ -15,8 +15,6 @@ from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.json_records import from_json
 
 NAME = "backup_status"
-# Each entry has this version. Without it, format 6 reports added databases as not backed up.
-_VERSION = 2
 
 NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3
 UPLOAD_CUT_OFF = "An upload was cut off. Its parts may remain in the bucket, where they are billed and not listed"
@@ -89,7 +87,7 @@ class StatusFile:
             statuses = dict(self._statuses)
         if statuses == self._written:
             return
-        content = json.dumps({name: {"version": _VERSION, **vars(status)} for name, status in statuses.items()})
+        content = json.dumps({name: vars(status) for name, status in statuses.items()})
         # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
         with suppress(OSError), AtomicFile(self._path) as part:
             part.path.write_text(content, "utf-8")
@@ -106,7 +104,7 @@ def read_json(run_path: Path) -> dict[str, Any]:
 
 
 def parse(content: Mapping[str, Mapping[str, Any]]) -> dict[str, BackupStatus]:
-    """Return the status of each database by file name, also if another release has written it."""
+    """Return the status of each database by file name."""
     return {name: from_json(BackupStatus, values) for name, values in content.items()}
 
 

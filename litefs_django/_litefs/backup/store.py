@@ -24,6 +24,7 @@ from litefs_django._litefs.backup.litestream_format import (
     encode,
     parse_header,
 )
+from litefs_django._litefs.backup.old_formats import complete_header
 from litefs_django._litefs.backup.storage import Storage
 from litefs_django._litefs.databases.transaction_files import HEADER, Page
 from litefs_django._litefs.system.threads import run_in_thread
@@ -195,11 +196,7 @@ def _as_local(file: StoredFile, header: StoredHeader) -> StoredHeader:
     """Return the header with LiteFS's TXIDs. Raise FormatError if it is that of another file."""
     if (header.first & _MAX_TXID, header.last) != (file.first, file.history << _TXID_BITS | file.last):
         raise FormatError("it contains other transactions than its name says")
-    begin = header.begin
-    if not header.term and file.level == 0:
-        # Format 2 records only the second.
-        begin = header.time // SECOND * SECOND
-    return replace(header, first=file.first, last=file.last, begin=begin)
+    return replace(complete_header(header, file.level), first=file.first, last=file.last)
 
 
 def database_url(url: str, database: str) -> str:

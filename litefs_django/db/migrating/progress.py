@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from django.conf import settings
@@ -46,17 +48,19 @@ def read(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
     recorder = MigrationRecorder(connection)
     if not recorder.has_table():
         return {}
-    earlier: dict[str, Progress] = {}
-    found: dict[str, Progress] = {}
-    for row in recorder.migration_qs.filter(app__startswith="litefs_migrate."):
+    rows = list(recorder.migration_qs.filter(app__startswith="litefs_migrate."))
+    found = _convert_earlier_format(row.name for row in rows if row.app == _EARLIER_FORMAT)
+    for row in rows:
         if row.app.startswith(_PROGRESS):
             found[row.app.removeprefix(_PROGRESS)] = Progress(*json.loads(row.name))
-        elif row.app == _EARLIER_FORMAT:
-            name = row.name.partition(" ")[0]
-            done = earlier.get(name, Progress()).done + 1
-            # That format does not say whether the next operation was begun, so it may have been.
-            earlier[name] = Progress(done, is_begun=True)
-    return earlier | found
+    return found
+
+
+def _convert_earlier_format(operations: Iterable[str]) -> dict[str, Progress]:
+    """Return the records that the names of these rows stand for."""
+    counts = Counter(operation.partition(" ")[0] for operation in operations)
+    # That format does not say whether the next operation was begun, so it may have been.
+    return {name: Progress(done, is_begun=True) for name, done in counts.items()}
 
 
 def unfinished(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
