@@ -13,7 +13,7 @@ RUN echo "setuptools<78" > /tmp/limit.txt \
     && PIP_CONSTRAINT=/tmp/limit.txt PIP_BUILD_CONSTRAINT=/tmp/limit.txt pip install --no-cache-dir pysyncobj==0.3.17
 COPY --from=litefs /src /src
 COPY --from=litefs /usr/local/bin/litefs-v0.5.14 /usr/local/bin/
-RUN pip install --no-cache-dir "/src[raft]" gunicorn whitenoise
+RUN pip install --no-cache-dir /src gunicorn whitenoise
 COPY example_project /src/example_project
 WORKDIR /src/example_project
 EXPOSE 8000

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 DEVELOPMENT_HINT = 'On a development computer, LITEFS["ENABLED"] must be False.'
+UPGRADE_HINT = "Stop all nodes, upgrade each, and start them."
+OTHER_SUPERVISOR = f"The running litefs_run cannot work with the installed version of litefs_django. {UPGRADE_HINT}"
 
 
 class LiteFSError(Exception):

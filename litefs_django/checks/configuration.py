@@ -131,7 +131,8 @@ def check_unused_settings(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 def check_voters(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about an even number of Raft nodes (W040). Nodes that only read need not vote."""
     count = len(configured.cluster.nodes)
-    if configured.has_lease_process and count % 2 == 0 and all(node.priority for node in configured.cluster.data_nodes):
+    do_all_vote = not configured.has_fixed_primary and all(node.priority for node in configured.cluster.data_nodes)
+    if do_all_vote and count % 2 == 0:
         if current_setup() is Setup.DEPLOYED:
             hint = 'Add a machine to LITEFS_DEPLOY["MACHINES"]. If "WITNESSES" lists it, too, it stores no data.'
         else:
@@ -151,7 +152,7 @@ def check_candidates(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     if len(names) == 1 and configured.cluster.is_listed:
         yield Warning(
             f'LITEFS["NODES"]: all nodes with data except {names[0]!r} have "PRIORITY" 0. So there is no failover.',
-            hint=f'Remove "PRIORITY" from another node. To prefer {names[0]!r} with Raft, set its "PRIORITY" to 2.',
+            hint=f'Remove "PRIORITY" from another node. To prefer {names[0]!r}, set its "PRIORITY" to 2.',
             id="litefs_django.W042",
         )
 

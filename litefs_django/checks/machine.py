@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import sys
 from collections.abc import Iterator
@@ -123,54 +122,3 @@ def check_temporary_directory(configured: LiteFSSettings) -> Iterator[CheckMessa
             "directory for its own processes, but not for other commands.",
             id="litefs_django.W010",
         )
-
-
-@check("port", data_node_settings, deploy=True, linux_only=True)
-def check_port(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Report a port that LiteFS cannot listen on (E019)."""
-    from litefs_django._litefs.start.listening import bind_problem, find_listener, host_and_port
-
-    host, port = host_and_port(configured)
-    problem = bind_problem(host, port)
-    if problem is None:
-        return
-    message = f"{problem.strerror}."
-    hint = 'Set "ADDRESS" to an address or host name of this machine.'
-    if problem.errno == errno.EADDRINUSE:
-        listener = find_listener(configured)
-        if listener is None or listener.is_ours:
-            return
-        message = f"{listener} listens there."
-        hint = 'Stop it, or change LITEFS["HTTP_PORT"] or "HTTP_PORT" of this node.'
-    elif problem.errno == errno.EADDRNOTAVAIL:
-        message = "this machine has no such address."
-        hint += ' Behind NAT, set LITEFS["LITEFS_YML"] to {"http": {"addr": ":' + str(port) + '"}}.'
-    elif problem.errno in (errno.EACCES, errno.EPERM):
-        hint = f'User {os.geteuid()} may not use this port. Set "HTTP_PORT" to 1024 or above.'
-    node = configured.cluster.this_name
-    yield Error(
-        f'LITEFS["NODES"]["{node}"]: LiteFS cannot listen on {host or "every interface"}, port {port}: {message}',
-        hint=hint,
-        id="litefs_django.E019",
-    )
-
-
-@check("port", data_node_settings, deploy=True)
-def check_exposure(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Warn about a public address for LiteFS's HTTP API, which has no authentication (W003)."""
-    from litefs_django._litefs.start.listening import host_and_port, public_addresses
-
-    host, port = host_and_port(configured)
-    if host in ("", "0.0.0.0", "::"):
-        where = "on every interface of this machine"
-    elif public := public_addresses(host):
-        where = f"on {', '.join(sorted(map(str, public)))}, a public address"
-    else:
-        return
-    yield Warning(
-        f'LITEFS["NODES"]["{configured.cluster.this_name}"]: LiteFS listens {where} (port {port}) without '
-        "authentication: anyone who can connect can read and replace every database.",
-        hint="Use an address on a private network. If a firewall admits only the other nodes, silence "
-        '"litefs_django.W003".',
-        id="litefs_django.W003",
-    )

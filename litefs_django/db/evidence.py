@@ -15,7 +15,6 @@ from typing import Any
 
 from django.db import connections
 
-from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.databases.positions import Position, has_reached
 from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
@@ -63,9 +62,8 @@ class Evidence:
     def find_doubt(self) -> str:
         """Return why the cluster may lose what was read; "" if it is saved. Waits for the standby."""
         file = self._file
-        # With a fixed primary, no other history can replace this one.
-        # On a site's own LiteFS, there is no other node to ask.
-        if file.settings.has_fixed_primary or is_own_litefs(file.settings):
+        # The node is alone, or on a site's own LiteFS, where there is no other node to ask.
+        if not file.settings.cluster.is_listed:
             return ""
         if self._error:
             return self._error
@@ -119,8 +117,6 @@ class Evidence:
         settings = self._file.settings
         if not peers.client(primary).info().is_primary:
             raise _Doubt(f"{primary} is no longer the primary")
-        if not settings.has_lease_process:
-            return {primary}
         status = ask_status(peers, primary, _TIMEOUT).lease
         if status is None or status.state.lease is None or status.holder != primary:
             raise _Doubt(f"{primary} has not confirmed that it holds the lease")

@@ -19,8 +19,8 @@ from django.db import DatabaseError
 from litefs_django import conf
 from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSError, SettingsError
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
+from litefs_django._litefs.errors import OTHER_SUPERVISOR, LiteFSError, SettingsError
+from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django.db.command_output import as_sentence
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.progress import InterruptibleProgress
@@ -105,7 +105,10 @@ def require_settings() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError if they are invalid, CommandError if LiteFS is disabled."""
     if not conf.is_enabled():
         raise CommandError(f"{disabled_message()} {disabled_hint()}")
-    return conf.read()
+    configured = conf.read()
+    if NodeFile(configured.run_path).has_other_format:
+        raise CommandError(OTHER_SUPERVISOR)
+    return configured
 
 
 def require_supervised_settings() -> LiteFSSettings:
@@ -114,11 +117,6 @@ def require_supervised_settings() -> LiteFSSettings:
     if is_own_litefs(configured):
         raise CommandError("This command does not work with a LiteFS that you start yourself.")
     return configured
-
-
-def refuse_old_supervisor(configured: LiteFSSettings) -> None:
-    if is_supervisor_too_old(configured.run_path):
-        raise CommandError(OLD_SUPERVISOR)
 
 
 @contextmanager

@@ -16,7 +16,6 @@ from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 
 _TIMEOUT = 1.0  # seconds for a mount to respond, as in `node.status()`
 
@@ -30,8 +29,6 @@ def run_check(settings: LiteFSSettings, check: str, max_lag: float | None) -> tu
     """Return the state of this node, and the reason why it fails the check. The reason is empty if it passes."""
     node_file = NodeFile(settings.run_path)
     unknown = NodeStatus(name=settings.cluster.this_name)
-    if is_supervisor_too_old(settings.run_path):
-        return unknown, OLD_SUPERVISOR
     if check == "liveness" and not is_own_litefs(settings):
         return unknown, "litefs_run is not running." if node_file.generation() is None else ""
     status = node.status()
@@ -98,7 +95,7 @@ def _supervisor_fault(settings: LiteFSSettings, check: str, node_file: NodeFile,
         return "This node is stopping."
     if is_following and node_file.is_stalled():
         return "This node does not apply the primary's transactions."
-    if check == "readiness" and settings.has_lease_process and not node_file.is_voting():
+    if check == "readiness" and settings.cluster.is_listed and not node_file.is_voting():
         # If another node stopped now, there could be no majority.
         return "This node has just started, and does not vote yet."
     return ""

@@ -16,7 +16,6 @@ from prometheus_client.multiprocess import MultiProcessCollector, mark_process_d
 from prometheus_client.registry import Collector
 
 from litefs_django import node
-from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.diagnosis.roles import distances, role_reasons
@@ -26,6 +25,7 @@ from litefs_django._litefs.health.facts import Facts, gather_facts
 from litefs_django._litefs.health.in_sync import find_standbys, out_of_sync_times
 from litefs_django._litefs.health.judge import find_problems
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.peers.peers import local_litefs_url
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.file_lock import FileLock
 from litefs_django._litefs.system.paths import exists
@@ -45,7 +45,7 @@ _FILE = re.compile(r"(counter|histogram|summary)_([0-9]+)\.db")
 def render(settings: LiteFSSettings) -> bytes:
     """Return all metrics, in Prometheus' text format. LiteFS and other nodes have a second to answer."""
     status = run_in_thread(node.status)
-    answer = run_in_thread(LiteFSClient(ConfigGenerator(settings).local_url, _API_TIMEOUT).metrics)
+    answer = run_in_thread(LiteFSClient(local_litefs_url(settings), _API_TIMEOUT).metrics)
     facts = gather_facts(settings, _API_TIMEOUT)
     # Without an answer of LiteFS, the other metrics are still served.
     found = None
@@ -85,8 +85,8 @@ class NodeCollector(Collector):
         yield _gauge("uptime_seconds", "Time since litefs_run started.", supervisor.uptime)
         yield _counter("restarts", "Restarts of LiteFS since litefs_run started.", supervisor.restarts)
         grants = supervisor.lease.state.grants if supervisor.lease else None
-        elections = grants if self._settings.leader_election == "raft" else supervisor.primary_changes
-        yield _counter("elections", "Elections with Raft, otherwise changes of the primary.", elections)
+        elections = supervisor.primary_changes if self._settings.has_fixed_primary else grants
+        yield _counter("elections", "Elections. A fixed primary has none.", elections)
         yield _counter(
             "without_primary_seconds",
             "Time without a primary. A replica counts it from 2 s after the last message from the primary.",
@@ -125,7 +125,7 @@ class NodeCollector(Collector):
         yield _gauges("distance_seconds", "Time of a round trip to another node.", "node", distances(self._facts.own))
         text = "On the primary, 1 for the reason why a node has its role."
         family = GaugeMetricFamily("litefs_django_role_reason", text, labels=["node", "reason"])
-        reasons = role_reasons(self._facts.own)
+        reasons = role_reasons(self._facts.own, is_fixed=self._settings.has_fixed_primary)
         for member in self._settings.cluster.data_nodes:
             if member.name in reasons:
                 family.add_metric([member.name, reasons[member.name].name.lower()], 1)

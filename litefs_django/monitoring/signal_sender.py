@@ -49,7 +49,7 @@ _LOCK_INTERVAL = 1.0
 _CHECK_INTERVAL = 0.25
 _RETRY_INTERVAL = 10.0
 _API_TIMEOUT = 2.0
-_PATIENCE = 5.0  # until a node with problems becomes unhealthy; a failover with Raft is faster
+_PATIENCE = 5.0  # until a node with problems becomes unhealthy; a failover is faster
 
 _timer: threading.Timer | None = None  # None in a process without receivers
 _is_running = False  # True once the timer has ended, and its thread runs `_run`

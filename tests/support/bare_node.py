@@ -1,4 +1,4 @@
-"""A node without litefs_run. It starts in a tenth of a second, and nothing restarts a LiteFS that a test has killed."""
+"""A node on a site's own LiteFS. It starts in a tenth of a second, and nothing restarts a LiteFS that was killed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.config.generate import ConfigGenerator
+from litefs_django._litefs.config.generate import render
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from tests.support.machine import SESSION_VARIABLE, litefs
@@ -19,6 +19,20 @@ from tests.support.node import Node
 
 class BareNode(Node):
     """Its first process is LiteFS. After `kill`, the dead mount stays until the next start, as after any crash."""
+
+    yml: dict[str, Any]  # the sections of litefs.yml other than its paths and its port
+
+    @property
+    def http_port(self) -> int:
+        return int(self.litefs["HTTP_PORT"])
+
+    @property
+    def litefs_url(self) -> str:
+        return f"http://127.0.0.1:{self.http_port}"
+
+    @property
+    def is_witness(self) -> bool:
+        return False
 
     def start(self, *arguments: str, **options: Any) -> None:
         """Start LiteFS, and wait until it serves the mount. A replica may not be in sync yet."""
@@ -37,7 +51,11 @@ class BareNode(Node):
             self.start_server()
 
     def write_config(self, path: Path) -> None:
-        ConfigGenerator(self.settings).write(path)
+        fuse = {"dir": str(self.mount), "allow-other": self.litefs.get("ALLOW_OTHER", False)}
+        config = {"fuse": fuse, "data": {"dir": str(self.data)}, "http": {"addr": f"127.0.0.1:{self.http_port}"}}
+        for name, section in self.yml.items():
+            config[name] = config[name] | section if name in config else section
+        path.write_text(render(config))
 
     def stop(self, timeout: float = 20.0, number: int = signal.SIGTERM) -> int:
         code = super().stop(timeout, number)
@@ -69,10 +87,12 @@ class BareNode(Node):
         return False
 
     def follows(self, primary: Node) -> bool:
+        if "hostname" not in self.yml["lease"]:
+            return self.is_serving()
         with suppress(LiteFSApiError):
             return self._info().primary == primary.name and self.is_serving()
         return False
 
     def _info(self) -> NodeInfo:
         """Ask the API: looking for a missing file on the mount can deadlock LiteFS while its role changes."""
-        return LiteFSClient(f"http://127.0.0.1:{self.http_port}", timeout=30).info()
+        return LiteFSClient(self.litefs_url, timeout=30).info()

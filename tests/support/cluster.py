@@ -33,8 +33,8 @@ _RETRY = re.compile(r"^litefs \| .*(retrying|existing primary found)")
 class Cluster(CleanedUp):
     """`count` nodes, by default with Raft under litefs_run. A context manager that starts them, and cleans up.
 
-    - `election`: "raft", "consul", or "static", with node1 as the primary.
-    - `bare`: the nodes run LiteFS alone, with a fixed primary.
+    - `election`: "raft", or "static", with node1 as the primary. "consul" is for `use_own_litefs` and old releases.
+    - `bare`: the nodes run LiteFS alone, with a static lease. LITEFS_YML is then a part of their litefs.yml.
     - `witnesses`: the last nodes are witnesses.
     - `server`: "gunicorn" or "uvicorn" serves the project on each node, with `server_options`.
     - `network`: each node is a host of a `Network`, and Consul the last one. This needs root.
@@ -73,7 +73,12 @@ class Cluster(CleanedUp):
         self._disks, self._has_clocks = disks, clocks
         self._services: ExitStack | None = None
         self.members: dict[str, dict[str, Any]] = {f"node{number}": {} for number in range(1, count + 1)}
-        defaults = {"BINARY": str(machine.litefs()), "NODES": self.members, **self._election_settings()}
+        defaults = {
+            "BINARY": str(machine.litefs()),
+            "NODES": self.members,
+            "SECRET": SECRET,
+            **self._election_settings(),
+        }
         kind = BareNode if bare else Node
         self.nodes = [kind({**defaults, **litefs, "NODE": name}, directory / name) for name in self.members]
         for host, node in enumerate(self.nodes, 1):
@@ -82,24 +87,37 @@ class Cluster(CleanedUp):
             node.django = deepcopy({"PAGES": "visits" if server else None, **(django or {})})
             if shares_media:
                 node.share_media()
-            node.member.update(ADDRESS=node.address, HTTP_PORT=http_port)
-            if self.election == "raft":
-                node.member["RELAY_PORT"] = relay_port
+            node.member.update(ADDRESS=node.address, HTTP_PORT=http_port, RELAY_PORT=relay_port)
             if host > count - witnesses:
                 node.member["WITNESS"] = True
             elif server:
                 node.server, node.member["URL"] = server, node.url
                 node.server_options = list(server_options)
-                node.litefs.setdefault("SECRET", SECRET)
+        for node in self.nodes:
+            if isinstance(node, BareNode):
+                self._use_static_lease(node)
+
+    def _use_static_lease(self, node: BareNode) -> None:
+        """Replace the settings for litefs_run by those of a site that has its own litefs.yml."""
+        primary = self.nodes[0]
+        url = f"http://127.0.0.1:{self.members[primary.name]['HTTP_PORT']}"
+        lease = {"type": "static", "hostname": primary.name, "advertise-url": url, "candidate": node is primary}
+        node.yml = deepcopy(node.litefs.pop("LITEFS_YML", {}))
+        node.yml["lease"] = lease | {"reconnect-delay": "100ms"} | node.yml.get("lease", {})
+        node.litefs["HTTP_PORT"] = node.member["HTTP_PORT"]
+        for key in ("NODES", "LEADER_ELECTION", "PRIMARY"):
+            del node.litefs[key]
+        if len(self.nodes) > 1 and primary.server:
+            node.litefs["PRIMARY_URL"] = primary.url
 
     def _election_settings(self) -> dict[str, Any]:
         if self.election == "raft":
-            return {"LEADER_ELECTION": "raft", "SECRET": SECRET}
+            return {"LEADER_ELECTION": "raft"}
         if self.election == "consul":
             address = self.network.address(self.network.hosts[-1]) if self.network.hosts else "127.0.0.1"
             self.consul = ConsulAgent(self.directory / "consul", consul(), address)
             return {"LEADER_ELECTION": "consul", "CONSUL": {"URL": self.consul.url, "KEY": "litefs"}}
-        return {"LEADER_ELECTION": "static", "PRIMARY": "node1", "LITEFS_YML": {"lease": {"reconnect-delay": "100ms"}}}
+        return {"LEADER_ELECTION": "static", "PRIMARY": "node1"}
 
     # Starting and stopping
 
@@ -166,7 +184,7 @@ class Cluster(CleanedUp):
         """
         self.wait_equal()
         primary = self.primary
-        old, new = (LiteFSClient(f"http://{each.node_file.litefs_address()}", 30) for each in (primary, node))
+        old, new = (LiteFSClient(each.litefs_url, 30) for each in (primary, node))
         old.hand_off(new.info().node_id)
         self.wait_for(lambda: not old.info().is_primary, "the primary has left its role")
 
@@ -230,7 +248,12 @@ class Cluster(CleanedUp):
                 primary
                 for primary in self._only_primary(nodes)
                 if all(node is primary or node.follows(primary) for node in nodes)
-                and (self.election != "raft" or len(nodes) == 1 or primary.has_standby())
+                and (
+                    isinstance(primary, BareNode)
+                    or self.election == "consul"
+                    or len(nodes) == 1
+                    or primary.has_standby()
+                )
             ]
 
         return self.wait_for(settled, "all nodes follow one primary, which has a standby")[0]

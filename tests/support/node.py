@@ -26,7 +26,6 @@ from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.node_file import _DEADLINE, NodeFile, is_litefs_up
-from litefs_django._litefs.too_old import is_supervisor_too_old
 from tests.support.applications import IDLE, python, web_server
 from tests.support.endpoint import Endpoint
 from tests.support.machine import ROOT, mount_points, unmount
@@ -81,9 +80,9 @@ class Node(Processes, Endpoint):
         return member
 
     @property
-    def http_port(self) -> int:
-        """The port of LiteFS's API, without Raft."""
-        return int(self.member["HTTP_PORT"])
+    def litefs_url(self) -> str:
+        """The base URL of LiteFS's API."""
+        return f"http://{self.node_file.litefs_address()}"
 
     @property
     def is_witness(self) -> bool:
@@ -168,7 +167,7 @@ class Node(Processes, Endpoint):
 
     def empty_wal(self) -> None:
         """Make LiteFS do what it does at each change of the role, and each time it reconnects. Not with Raft."""
-        litefs = LiteFSClient(f"http://127.0.0.1:{self.http_port}", timeout=30)
+        litefs = LiteFSClient(self.litefs_url, timeout=30)
         litefs.lock_database(DATABASE, 1)
         litefs.unlock_database(DATABASE, 1)
 
@@ -266,7 +265,7 @@ class Node(Processes, Endpoint):
 
     def is_up(self) -> bool:
         """Return True if LiteFS is up according to the node file, or to the mount for a release that is too old."""
-        if is_supervisor_too_old(self.run_path):
+        if self.node_file.has_other_format:
             return self.detector.device() is not None
         return is_litefs_up(self.node_file.generation())
 
@@ -290,7 +289,7 @@ class Node(Processes, Endpoint):
 
     def is_voting(self) -> bool:
         """Return True if the node votes according to the node file, or to its status for a release that is too old."""
-        return self.votes() if is_supervisor_too_old(self.run_path) else self.node_file.is_voting()
+        return self.votes() if self.node_file.has_other_format else self.node_file.is_voting()
 
     def is_primary(self) -> bool:
         """Return True if the node can write."""

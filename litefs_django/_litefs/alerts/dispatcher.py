@@ -88,8 +88,7 @@ class Dispatcher:
         due_at = channel.tried_at + times.HEARTBEAT - times.INTERVAL / 2
         if now < max(self._ready_at, due_at) or not self._is_healthy(view):
             return False
-        # Without Raft, only the primary knows the state of the backup, and other nodes lack its status.
-        has_turn = view.primary in view.supervisors and self._rank(HEARTBEAT_CHANNEL, view, now) == 0
+        has_turn = self._rank(HEARTBEAT_CHANNEL, view, now) == 0
         # After a failure, this node retries out of turn: only a success ends its error.
         if not has_turn and not channel.failures:
             return False

@@ -48,7 +48,7 @@ class Tracker:
         self._remind(view, now)
         # A problem that is too new for a report may be the old one in another form.
         reported = self._ledger.of_kind("open")
-        if all(key in reported or key in view.delegated for key in view.problems):
+        if all(key in reported for key in view.problems):
             self._end(now)
 
     def _merge_ledgers(self, view: View, now: float) -> None:
@@ -79,7 +79,7 @@ class Tracker:
         elapsed = min(now - self._checked_at, 2 * times.INTERVAL)  # this process may have been paused
         self._checked_at = now
         reported = self._ledger.of_kind("open")
-        found = {key for key in view.problems if key not in view.delegated}
+        found = set(view.problems)
         self._since = {key: self._since.get(key, now) for key in found if key not in view.planned}
         # During a migration, time counts more slowly: the total reaches LONG_PATIENCE only after MIGRATION.
         rate = times.LONG_PATIENCE / times.MIGRATION if view.is_migrating else 1.0
@@ -125,7 +125,7 @@ class Tracker:
     def _remind(self, view: View, now: float) -> None:
         """Renew all lasting problems, in one message, once the oldest report is a day old."""
         reported = self._ledger.of_kind("open").items()
-        lasting = {key: entry for key, entry in reported if key in view.problems and key not in view.delegated}
+        lasting = {key: entry for key, entry in reported if key in view.problems}
         if any(now - entry.made_at >= times.DAY for entry in lasting.values()):
             self._ledger.update({key: self._renew(entry, now) for key, entry in lasting.items()})
 

@@ -40,7 +40,6 @@ class View:
     primary: str | None
     supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
     planned: Collection[str] = ()  # the keys of problems that a deploy or a restart explains
-    delegated: Collection[str] = ()  # without Raft, the keys of problems that another node reports
     unknown: Collection[str] = ()  # the nodes that are down or restarting
     ages: Mapping[str, float] = field(default_factory=dict)  # seconds, for problems that are timed across restarts
 
@@ -50,8 +49,6 @@ class View:
 
     def may_hide(self, problem: Problem) -> bool:
         """Return True if the problem could exist although this view lacks it."""
-        if problem.rule.subject == "backup" and self.primary not in self.supervisors:
-            return True
         rules = _HIDDEN_BY.get(problem.rule, ())
         nodes = {other.node for other in self.problems.values() if other.rule in rules}
         # A problem of the cluster has the node "". It can hide a problem of any node, and be hidden by one.
@@ -71,8 +68,6 @@ def make_view(facts: Facts) -> View:
     primary = next((report.name for report in facts.reports if report.is_primary), None)
     silent = {name for name, status in statuses.items() if status.error}
     without_litefs = {report.name for report in facts.reports if report.info is None}
-    # Without Raft, only this node's supervisor is asked, so LiteFS is the only sign of life of the others.
-    dead = silent | (without_litefs - statuses.keys())
     young = {name for name, status in statuses.items() if status.uptime is not None and status.uptime < times.RESTART}
     restarting = young | {name for name, status in statuses.items() if status.stopping}
     if primary:
@@ -80,7 +75,7 @@ def make_view(facts: Facts) -> View:
     is_deploying = any(status.held or status.migrating for status in statuses.values())
 
     def is_planned(problem: Problem) -> bool:
-        if problem.node in dead or problem.rule in _NEVER_PLANNED:
+        if problem.node in silent or problem.rule in _NEVER_PLANNED:
             return False
         if is_deploying:
             return True
@@ -96,7 +91,6 @@ def make_view(facts: Facts) -> View:
         primary=primary,
         supervisors=statuses,
         planned={key for key, problem in problems.items() if is_planned(problem)},
-        delegated=_find_delegated(facts, problems),
         unknown=silent | without_litefs | young,
         ages={} if is_deploying else {key: problem_age(backup_reports(facts)) for key in failing},
     )
@@ -116,13 +110,3 @@ def _join_by_key(problems: Iterable[Problem]) -> dict[str, Problem]:
         first = joined.get(key)
         joined[key] = replace(first, message=f"{first.message} {problem.message}") if first else problem
     return joined
-
-
-def _find_delegated(facts: Facts, problems: Mapping[str, Problem]) -> Collection[str]:
-    """Return the problems that another node reports. Without Raft, the first that answers reports what all see."""
-    this = facts.settings.cluster.this_name
-    if facts.settings.has_relay or min(facts.answering, default=this) == this:
-        return ()
-    # These problems show in LiteFS's answers alone, which each node gets.
-    public = {key_of(problem) for problem in find_problems(replace(facts, supervisors={}))}
-    return {key for key, problem in problems.items() if key in public or problem.node not in ("", this)}

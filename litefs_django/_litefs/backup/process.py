@@ -139,7 +139,7 @@ class _Jobs:
                 return Role.REPLICA
         except MountError:
             return Role.UNKNOWN
-        if self._config.is_raft and not self._node_file.has_valid_lease():
+        if not self._node_file.has_valid_lease():
             return Role.UNKNOWN
         return Role.PRIMARY
 

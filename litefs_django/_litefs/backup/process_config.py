@@ -16,7 +16,6 @@ class BackupConfig(ConfigFile):
 
     - `url`, `keep`: BACKUP and BACKUP_KEEP (in seconds)
     - `litefs_url`: URL of this node's LiteFS
-    - `is_raft`: True if only a node with a valid lease is the primary
     - `others`, `identity`: the other nodes that can become the primary (Peers)
     """
 
@@ -28,6 +27,5 @@ class BackupConfig(ConfigFile):
     data_path: Path
     run_path: Path
     litefs_url: str
-    is_raft: bool
     others: Mapping[str, str]
     identity: Identity | None = None

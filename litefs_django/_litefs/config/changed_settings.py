@@ -7,22 +7,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, LiteFSSettings
+from litefs_django._litefs.config.settings import LiteFSSettings
 
 _DIGEST = "sha256 "
-_SHARED = 'LITEFS["SHARED_DIRECTORIES"]'
 
 
 def as_text(settings: LiteFSSettings) -> dict[str, str]:
-    """Return the values of the settings as text, by their full keys. Secrets and collections are hashed.
-
-    A supervisor of an older format may have stored the result to compare with. So a newer setting is left out while it
-    has its default, or it would seem to have changed.
-    """
+    """Return the values of the settings as text, by their full keys. Secrets and collections are hashed."""
     sections = [
         ("", settings),
         ("", settings.cluster),
-        ('["CONSUL"]', settings.consul),
         ('["METRICS"]', settings.metrics),
         ('["ALERTS"]', settings.alerts),
     ]
@@ -31,14 +25,8 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
         if section:
             found |= {f'LITEFS{path}["{key}"]': text for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}
-    # Only the names, because a deployed site's paths lead through its release. Format 6 lacks the key.
-    del found[_SHARED]
-    if settings.shared_directories:
-        found[_SHARED] = ", ".join(name for name, _ in settings.shared_directories)
-    del found['LITEFS["PRIMARY_URL"]']  # litefs_run refuses it, and format 6 lacks the key
-    for node in settings.cluster.nodes:
-        if node.priority != DEFAULT_PRIORITY:
-            found[f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'] = str(node.priority)
+    # Only the names, because a deployed site's paths lead through its release.
+    found['LITEFS["SHARED_DIRECTORIES"]'] = ", ".join(name for name, _ in settings.shared_directories) or "none"
     return found | {f'DATABASES["{database.alias}"]["NAME"]': database.name for database in settings.databases}
 
 

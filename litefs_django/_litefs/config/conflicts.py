@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 from litefs_django._litefs.config.settings import (
     DEFAULT_PRIORITY,
     SECRET_EXAMPLE,
-    LeaderElectionMode,
     LiteFSSettings,
     endpoint,
 )
 from litefs_django._litefs.errors import SettingProblem
 
 _WRITE_SECRET = f"Write {SECRET_EXAMPLE}."
+_ELECT = 'Remove it. Or remove "PRIMARY" and "LEADER_ELECTION", so that the nodes elect their primary.'
 _WRITE_URL = "Write the base URL of that node's application server, like 'http://10.0.0.1:8000'."
 
 
@@ -52,11 +52,6 @@ def _key(*path: object) -> str:
     return "LITEFS" + "".join(f'["{key}"]' for key in path)
 
 
-def _use_election(mode: LeaderElectionMode) -> str:
-    """Return the hint for a setting that only this mode has."""
-    return f'Remove it, or set LITEFS["LEADER_ELECTION"] to {mode!r}.'
-
-
 def _check_names(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     cluster = settings.cluster
     hint = f"The nodes are: {', '.join(sorted(node.name for node in cluster.nodes)) or 'none'}."
@@ -68,7 +63,7 @@ def _check_names(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     used: dict[tuple[str, int], str] = {}
     for node in settings.cluster.nodes:
-        ports = [("RELAY_PORT", node.relay_port)] if settings.has_relay else [("HTTP_PORT", node.http_port)]
+        ports = [("RELAY_PORT", node.relay_port)]
         if node.url is not None:
             url_host, url_port = endpoint(node.url)
             if url_host == node.address.lower():
@@ -82,13 +77,15 @@ def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_primary(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    mode = settings.leader_election
     primary = settings.cluster.primary
     if settings.has_fixed_primary and primary is None:
-        yield SettingProblem("E005", _key("PRIMARY"), "is missing.", 'Write the name of one of LITEFS["NODES"].')
+        hint = 'Write the name of one of LITEFS["NODES"]. Or remove "LEADER_ELECTION", so that they elect one.'
+        yield SettingProblem("E005", _key("PRIMARY"), "is missing.", hint)
     elif not settings.has_fixed_primary and primary is not None:
-        message = f'is {primary!r}, but with LITEFS["LEADER_ELECTION"] {mode!r} the nodes elect their primary.'
-        yield SettingProblem("E006", _key("PRIMARY"), message, _use_election("static"))
+        message = f"is {primary!r}, but with LITEFS[\"LEADER_ELECTION\"] 'raft' the nodes elect their primary."
+        yield SettingProblem(
+            "E006", _key("PRIMARY"), message, "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'static'."
+        )
 
 
 def _check_primary_url(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -97,41 +94,22 @@ def _check_primary_url(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.cluster.is_listed:
         message = 'is set together with LITEFS["NODES"].'
         yield SettingProblem("E006", _key("PRIMARY_URL"), message, 'Remove it, and give each node a "URL".')
-    elif settings.has_lease_process:
+    elif not settings.has_fixed_primary:
         message = "is set, but LITEFS[\"LEADER_ELECTION\"] is 'raft'."
         yield SettingProblem("E006", _key("PRIMARY_URL"), message, 'Remove it, and list LITEFS["NODES"].')
 
 
-def _check_consul(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    mode = settings.leader_election
-    if mode == "consul" and settings.consul is None:
-        message = "is missing, and LITEFS[\"LEADER_ELECTION\"] is 'consul'."
-        hint = 'Write {"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}.'
-        yield SettingProblem("E005", _key("CONSUL"), message, hint)
-    elif mode != "consul" and settings.consul is not None:
-        message = f'is set, but LITEFS["LEADER_ELECTION"] is {mode!r}.'
-        yield SettingProblem("E006", _key("CONSUL"), message, _use_election("consul"))
-
-
-def _check_raft(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    if settings.has_relay and not settings.secrets:
-        message = "is missing. With 'raft' the nodes authenticate each other with it."
+def _check_secret(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    if len(settings.cluster.nodes) > 1 and not settings.secrets:
+        message = "is missing. The nodes authenticate each other with it."
         yield SettingProblem("E005", _key("SECRET"), message, _WRITE_SECRET)
 
 
-def _check_bind_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    if settings.bind_address is not None and not settings.has_relay:
-        message = f'is {settings.bind_address!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}.'
-        hint = 'Remove it. Without Raft, set LITEFS["LITEFS_YML"] to {"http": {"addr": ":20202"}}.'
-        yield SettingProblem("E006", _key("BIND_ADDRESS"), message, hint)
-
-
 def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    mode = settings.leader_election
     witnesses = [node.name for node in settings.cluster.nodes if node.is_witness]
-    if witnesses and not settings.has_lease_process:
-        message = f"is True, but LITEFS[\"LEADER_ELECTION\"] is {mode!r}: only with 'raft' nodes vote."
-        yield SettingProblem("E006", _key("NODES", witnesses[0], "WITNESS"), message, "Remove it.")
+    if witnesses and settings.has_fixed_primary:
+        message = 'is True, but only LITEFS["PRIMARY"] votes.'
+        yield SettingProblem("E006", _key("NODES", witnesses[0], "WITNESS"), message, _ELECT)
     elif witnesses and not settings.cluster.data_nodes:
         message = "are all witnesses, which have no data."
         yield SettingProblem("E006", _key("NODES"), message, 'Remove "WITNESS" from one of them.')
@@ -145,12 +123,9 @@ def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
             continue
         if settings.has_fixed_primary:
             message = f'{value}, but LITEFS["PRIMARY"] sets the primary.'
-            yield SettingProblem("E006", setting, message, _use_election("raft"))
+            yield SettingProblem("E006", setting, message, _ELECT)
         elif node.priority and node.is_witness:
             yield SettingProblem("E006", setting, f"{value}, but a witness cannot be the primary.", "Remove it.")
-        elif node.priority and not settings.has_lease_process:
-            message = f"{value}, but with Consul, no node can be preferred."
-            yield SettingProblem("E006", setting, message, "Remove it, or write 0 if it must never be the primary.")
 
     nodes = settings.cluster.data_nodes
     candidates = [node for node in nodes if node.priority]
@@ -163,12 +138,9 @@ def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def _check_synchronous_mode(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode = settings.synchronous_mode
-    if mode and not settings.supports_standby:
-        message = (
-            f'is {mode!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}: writes wait for another '
-            "node only with 'raft'."
-        )
-        yield SettingProblem("E006", _key("SYNCHRONOUS_MODE"), message, _use_election("raft"))
+    if mode and not settings.cluster.is_listed and settings.has_other_nodes:
+        message = f"is {mode!r}, but writes wait for another node only under litefs_run."
+        yield SettingProblem("E006", _key("SYNCHRONOUS_MODE"), message, 'Remove it, or list LITEFS["NODES"].')
     elif mode == "strict" and len(settings.cluster.data_nodes) == 1:
         message = "is 'strict', but only one of LITEFS[\"NODES\"] has data: each write would be refused."
         yield SettingProblem("E006", _key("SYNCHRONOUS_MODE"), message, "Set it to True, or add a node with data.")
@@ -205,13 +177,11 @@ def _check_overlap(setting: str, path: Path, taken: Mapping[str, Path]) -> Itera
 
 
 def _check_shared_writes(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    """Require SECRET and URLs: a replica sends its changes of files to the primary, whatever FORWARDING is."""
+    """Require URLs: a replica sends its changes of files to the primary, whatever FORWARDING is."""
     nodes = settings.cluster.data_nodes
     if not settings.shared_directories or len(nodes) < 2:
         return
     message = 'is missing. Replicas need it to write to LITEFS["SHARED_DIRECTORIES"].'
-    if not settings.secrets:
-        yield SettingProblem("E005", _key("SECRET"), message, _WRITE_SECRET)
     for node in nodes:
         if node.url is None:
             yield SettingProblem("E005", _key("NODES", node.name, "URL"), message, _WRITE_URL)
@@ -233,6 +203,8 @@ def _set_by(setting: str) -> _Rejection:
     return _Rejection("is set by litefs_django.", f"Set {setting} instead.")
 
 
+_SET_BY_APP = _Rejection("is set by litefs_django.", "Remove it.")
+
 # Keys of LITEFS_YML that would lose data or stop replication. A dict stands for a section that litefs_django writes.
 # LiteFS itself checks all other keys when it starts. Source: LiteFS v0.5.14, cmd/litefs/config.go and mount_linux.go.
 REJECTED: Mapping[str, Any] = {
@@ -240,18 +212,16 @@ REJECTED: Mapping[str, Any] = {
     "exit-on-error": _Rejection("would keep a failed LiteFS running without a mount.", "Remove it."),
     "data": {"dir": _set_by('LITEFS["DATA_PATH"]'), "retention": _set_by('LITEFS["RETENTION"]')},
     "fuse": {"dir": _set_by('LITEFS["MOUNT_PATH"]'), "allow-other": _set_by('LITEFS["ALLOW_OTHER"]')},
-    "http": {},
+    "http": {
+        "addr": _Rejection("is chosen by litefs_run at each start.", 'Remove it. Behind NAT, set "BIND_ADDRESS".')
+    },
     "lease": {
-        "type": _set_by('LITEFS["LEADER_ELECTION"]'),
+        "type": _SET_BY_APP,
         "hostname": _set_by('LITEFS["NODE"]'),
-        "advertise-url": _set_by('"ADDRESS" and "HTTP_PORT" in LITEFS["NODES"]'),
+        "advertise-url": _set_by('"ADDRESS" and "RELAY_PORT" in LITEFS["NODES"]'),
         # LiteFS changes the primary in the middle of commits.
         "promote": _Rejection("would lose acknowledged writes.", "Remove it, and use `manage.py litefs_promote`."),
-        "consul": {
-            "url": _set_by('LITEFS["CONSUL"]["URL"]'),
-            "key": _set_by('LITEFS["CONSUL"]["KEY"]'),
-            "ttl": _set_by('LITEFS["CONSUL"]["TTL"]'),
-        },
+        "consul": {"url": _SET_BY_APP, "key": _SET_BY_APP, "ttl": _set_by('LITEFS["LEASE_TTL"]')},
     },
     # store.go, streamBackup: "The backup service is the data authority".
     "backup": _Rejection(
@@ -267,7 +237,7 @@ def _check_litefs_yml(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_static_candidate(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    """Yield a problem if a static lease could have two primaries, or none."""
+    """Yield a problem if the fixed primary could not take the lease, or no replica could be its standby."""
     if settings.has_fixed_primary and "candidate" in settings.litefs_yml.get("lease", {}):
         yield _yml_problem(("lease", "candidate"), "is set by litefs_django.", 'Set LITEFS["PRIMARY"] instead.')
 
@@ -277,17 +247,6 @@ def _check_fuse_debug(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.litefs_yml.get("fuse", {}).get("debug", False) is not False:
         message = "makes LiteFS hang when it becomes the primary: its debug log deadlocks with the change of the role."
         yield _yml_problem(("fuse", "debug"), message, 'Remove it. For a log of all calls, set ["tracing"]["path"].')
-
-
-def _check_http_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    """Yield a problem if LiteFS would listen on another port than the one that the other nodes connect to."""
-    address = settings.litefs_yml.get("http", {}).get("addr")
-    port = settings.cluster.this_node.http_port
-    if address is not None and settings.has_relay:
-        yield _yml_problem(("http", "addr"), "is chosen by litefs_run at each start.", "Remove it.")
-    elif address is not None and not str(address).endswith(f":{port}"):
-        hint = f'Write ":{port}", or set "HTTP_PORT" of this node.'
-        yield _yml_problem(("http", "addr"), f"is {address!r}, but the other nodes connect to port {port}.", hint)
 
 
 def _check_yml(value: object, rejected: Mapping[str, Any] | None, *path: object) -> Iterator[SettingProblem]:
@@ -317,21 +276,17 @@ Check = Callable[[LiteFSSettings], Iterator[SettingProblem]]
 _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_litefs_yml, {"LITEFS_YML"}),
     (_check_names, {"NODES", "NODE", "PRIMARY"}),
-    (_check_ports, {"NODES", "HTTP_PORT", "RELAY_PORT", "LEADER_ELECTION"}),
+    (_check_ports, {"NODES", "RELAY_PORT"}),
     (_check_primary, {"NODES", "PRIMARY", "LEADER_ELECTION"}),
     (_check_primary_url, {"PRIMARY_URL", "NODES", "LEADER_ELECTION"}),
-    (_check_consul, {"CONSUL", "LEADER_ELECTION"}),
-    (_check_raft, {"SECRET", "LEADER_ELECTION"}),
-    (_check_bind_address, {"BIND_ADDRESS", "LEADER_ELECTION"}),
+    (_check_secret, {"SECRET", "NODES"}),
     (_check_witnesses, {"NODES", "LEADER_ELECTION"}),
     (_check_priorities, {"NODES", "SYNCHRONOUS_MODE", "LEADER_ELECTION"}),
-    (_check_synchronous_mode, {"SYNCHRONOUS_MODE", "NODES", "LEADER_ELECTION"}),
+    (_check_synchronous_mode, {"SYNCHRONOUS_MODE", "NODES"}),
     (_check_drain_time, {"DRAIN_TIME", "STOP_TIMEOUT"}),
     (_check_paths, {"MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),
     (_check_shared_paths, {"SHARED_DIRECTORIES", "MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),
-    (_check_shared_writes, {"SHARED_DIRECTORIES", "NODES", "SECRET"}),
+    (_check_shared_writes, {"SHARED_DIRECTORIES", "NODES"}),
     (_check_static_candidate, {"LITEFS_YML", "LEADER_ELECTION"}),
     (_check_fuse_debug, {"LITEFS_YML"}),
-    # This check needs a valid name for this node. _check_names ensures that, so all its keys are listed here.
-    (_check_http_address, {"LITEFS_YML", "NODES", "NODE", "PRIMARY", "HTTP_PORT", "LEADER_ELECTION"}),
 )

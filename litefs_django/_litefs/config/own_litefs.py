@@ -25,8 +25,7 @@ SETUP_HINT = (
 
 def is_own_litefs(settings: LiteFSSettings) -> bool:
     """Return True if there is no sign of litefs_run, and either the settings or a mount show another LiteFS."""
-    # Workers of format 6 import this module late, and their settings lack `is_listed`.
-    if is_supervised() or getattr(settings.cluster, "is_listed", True) or settings.has_lease_process:
+    if is_supervised() or settings.cluster.is_listed:
         return False
     if settings.cluster.primary_url is not None:
         return True
@@ -69,13 +68,13 @@ def _nearest_existing(path: Path) -> Path:
 def followed_name(settings: LiteFSSettings, mount: LiteFSMount) -> str | None:
     """Return the name of the node that this replica follows, or None. Raise MountError."""
     name = mount.primary_name()
-    primary = settings.find_primary(name)
+    primary = settings.cluster.find_primary(name)
     return primary.name if primary else name
 
 
-def missing_route(settings: LiteFSSettings, primary: Node, replica: str = "") -> str:
-    """Return the fix if `replica`, by default this node, cannot send requests to this primary, otherwise ""."""
-    if primary.name == (replica or settings.cluster.this_name):
+def missing_route(settings: LiteFSSettings, primary: Node) -> str:
+    """Return the fix if this replica cannot send requests to this primary, otherwise ""."""
+    if primary.name == settings.cluster.this_name:
         return "LiteFS reports the replica's own name. Set lease.hostname in litefs.yml to the primary's name."
     is_named = validators.is_node_name(primary.name)
     routes = {"forward": primary.url, "redirect": primary.public_url, "replay": is_named}
@@ -83,8 +82,6 @@ def missing_route(settings: LiteFSSettings, primary: Node, replica: str = "") ->
         return ""
     if not is_named and settings.forwarding == "replay":
         return "Set lease.hostname in litefs.yml to the id of the primary's machine."
-    if settings.cluster.is_listed:
-        return 'Add it to LITEFS["NODES"], or set lease.hostname in litefs.yml to the name that NODES has for it.'
     if not is_named:
         return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, without {name}, like 'http://primary:8000'."
     return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, like 'http://{name}:8000'."

@@ -17,7 +17,6 @@ from litefs_django._litefs.config.settings import (
     REQUIRED,
     AlertsConfig,
     ClusterConfig,
-    ConsulConfig,
     DatabaseConfig,
     LiteFSSettings,
     MetricsConfig,
@@ -28,6 +27,9 @@ from litefs_django._litefs.errors import DEVELOPMENT_HINT, SettingProblem, Setti
 T = TypeVar("T")
 
 _PORTS = ("http_port", "relay_port")
+_LEASE_TTL = 3.0  # seconds
+# No other node waits for the lease of a single one, which must keep it while its machine is overloaded.
+_LEASE_TTL_ALONE = 30.0
 _SECRET_URLS = ('LITEFS["ALERTS"]', 'LITEFS["ALERTS"]["URLS"]', 'LITEFS["ALERTS"]["HEARTBEAT_URL"]')
 
 
@@ -36,13 +38,20 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
 
     Raise SettingsError with every problem found.
     """
+    _refuse_consul(raw)
     problems: list[SettingProblem] = []
     litefs = _Section("LITEFS", raw, problems)
     cluster = litefs.read(ClusterConfig, {"this_name": socket.gethostname()})
     nodes = _read_nodes(litefs, cluster["this_name"])
-    # None stands for a default that depends on other settings, and is filled in below.
-    found = litefs.read(LiteFSSettings, {"run_path": None, "synchronous_mode": None, "litefs_yml": {}})
-    consul = _read_section(litefs, "CONSUL", ConsulConfig, '{"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}')
+    is_listed = isinstance(raw, Mapping) and "NODES" in raw
+    defaults: dict[str, object] = {
+        "run_path": None,  # it depends on MOUNT_PATH, and is filled in below
+        "leader_election": "raft" if is_listed and cluster["primary"] is None else "static",
+        "lease_ttl": _LEASE_TTL if is_listed else _LEASE_TTL_ALONE,
+        "synchronous_mode": is_listed,
+        "litefs_yml": {},
+    }
+    found = litefs.read(LiteFSSettings, defaults)
     metrics = _read_section(litefs, "METRICS", MetricsConfig, '{"ADDRESSES": ["10.0.0.9"]}')
     alerts = _read_section(litefs, "ALERTS", AlertsConfig, '{"MAIL_ADMINS": True}')
     # Only now are all keys known: a section collects those that were read from it.
@@ -52,9 +61,8 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
         found["run_path"] = Path("/run/litefs_django") / digest
     settings = LiteFSSettings(
-        cluster=ClusterConfig(nodes=nodes, is_listed=isinstance(raw, Mapping) and "NODES" in raw, **cluster),
+        cluster=ClusterConfig(nodes=nodes, is_listed=is_listed, **cluster),
         databases=_read_databases(databases, found["mount_path"], problems),
-        consul=consul,
         metrics=metrics,
         alerts=alerts,
         is_max_waiting_requests_set=isinstance(raw, Mapping) and raw.get("MAX_WAITING_REQUESTS") is not None,
@@ -62,12 +70,23 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
     )
     if settings.has_fixed_primary and cluster["primary"] is None and len(nodes) == 1:
         settings = replace(settings, cluster=replace(settings.cluster, primary=nodes[0].name))
-    if found["synchronous_mode"] is None:
-        settings = replace(settings, synchronous_mode=settings.supports_standby)
     find_conflicts(settings, problems)
     if problems:
         raise SettingsError(problems)
     return settings
+
+
+def _refuse_consul(raw: object) -> None:
+    if not isinstance(raw, Mapping):
+        return
+    key = "LEADER_ELECTION" if raw.get("LEADER_ELECTION") == "consul" else "CONSUL"
+    if key == "LEADER_ELECTION" or key in raw:
+        hint = (
+            'Stop all nodes, remove "LEADER_ELECTION" and "CONSUL", and set "SECRET": the nodes then elect their '
+            "primary with Raft, and a failover takes seconds and loses nothing. Or keep Consul, and start LiteFS "
+            "yourself: see 'Add the app to your own LiteFS' in the documentation."
+        )
+        raise SettingsError([SettingProblem("E004", f'LITEFS["{key}"]', "litefs_run does not use Consul.", hint)])
 
 
 def _read_nodes(litefs: _Section, this_name: str) -> tuple[Node, ...]:

@@ -172,13 +172,6 @@ def url_pattern(value: object) -> str:
     return text(value)
 
 
-def consul_url(value: object) -> str:
-    url = _http_url(value)
-    if "?" in url or "#" in url:
-        raise ValueError("has a query or fragment")
-    return url
-
-
 def heartbeat_url(value: object) -> str:
     url = str(_http_url(value))  # the repr() of conf._SecretURL would give all URLs the same digest
     if not url.isascii():
@@ -256,12 +249,6 @@ def _has_valid_port(url: str) -> bool:
         return bool(urlsplit(url).hostname) and urlsplit(url).port != 0
     except ValueError:
         return False
-
-
-def consul_key(value: object) -> str:
-    if _UNPRINTABLE.search(text(value)) or text(value).startswith("/"):
-        raise ValueError("begins with '/' or contains a control character")
-    return text(value)
 
 
 def secrets(value: object) -> tuple[str, ...]:

@@ -9,7 +9,6 @@ import json
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from http.client import HTTPException
 from pathlib import Path
 
@@ -20,14 +19,13 @@ from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.local_checkup import (
     LocalState,
     check_changed_settings,
-    check_http_port,
     check_mount,
     check_relay_port,
     check_supervisor,
     mount_state,
 )
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.errors import OTHER_SUPERVISOR, SupervisorError
 from litefs_django._litefs.health.disk import formatted_size
 from litefs_django._litefs.health.facts import Facts, gather_facts
 from litefs_django._litefs.health.judge import find_problems
@@ -37,10 +35,8 @@ from litefs_django._litefs.peers.control import supervisor_pid
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.start.joining import check_joining
-from litefs_django._litefs.start.listening import find_listener
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 
 _CONNECT_TIMEOUT = 2.0  # seconds
 _DISK_TIMEOUT = 10.0  # seconds
@@ -54,18 +50,16 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     if is_own_litefs(settings):
         yield from _check_own_litefs(settings)
         return
-    if is_supervisor_too_old(settings.run_path):
-        yield Finding("error", "supervisor", OLD_SUPERVISOR)
+    if NodeFile(settings.run_path).has_other_format:
+        yield Finding("error", "supervisor", OTHER_SUPERVISOR)
         return
     cluster = settings.cluster
     generation = NodeFile(settings.run_path).generation()
     mount = mount_state(settings.mount_path)
     unresponsive_pid = supervisor_pid(settings.run_path) if generation is None else None
-    listener = run_in_thread(lambda: find_listener(settings))
     joining = run_in_thread(lambda: _joining_problem(settings))
     facts = gather_facts(settings)
-    state = LocalState(generation, mount, listener.result(), unresponsive_pid)
-    facts = replace(facts, reports=[_without_foreign_litefs(report, settings, state) for report in facts.reports])
+    state = LocalState(generation, mount, unresponsive_pid)
     yield from _check_machine(settings, state)
     if not state.is_running:
         try:
@@ -87,9 +81,7 @@ def _check_machine(settings: LiteFSSettings, state: LocalState) -> Iterator[Find
     """Check the ports, the supervisor and the mount. Skip what a supervisor that does not respond would explain."""
     is_supervised = state.generation is not None
     is_unresponsive = state.unresponsive_pid is not None
-    if not settings.has_relay:  # with Raft, litefs_run chooses a free HTTP port
-        yield from check_http_port(settings, state)
-    elif not is_unresponsive:
+    if settings.cluster.is_listed and not is_unresponsive:
         yield check_relay_port(settings, is_supervised=is_supervised)
     yield check_supervisor(settings, state)
     if is_supervised:
@@ -113,7 +105,7 @@ def _check_own_litefs(settings: LiteFSSettings) -> Iterator[Finding]:
     if Path(report.info.path).resolve() != settings.data_path.resolve():
         message = f'LITEFS["DATA_PATH"] is {str(settings.data_path)!r}, but LiteFS uses {report.info.path!r}.'
         yield Finding("warning", "settings", message, "Set it to data.dir in litefs.yml.")
-    primary = None if report.is_primary else settings.find_primary(report.info.primary)
+    primary = None if report.is_primary else settings.cluster.find_primary(report.info.primary)
     if primary is not None and primary.url and facts.forwarding_error == "":
         yield Finding("ok", "forwarding", f"the primary answers at {redacted(primary.url)}")
     if not problems:
@@ -128,13 +120,6 @@ def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:
         if own is not None:
             return own
     return next((report.info.cluster_id for report in reports if report.info and report.info.cluster_id), None)
-
-
-def _without_foreign_litefs(report: NodeReport, settings: LiteFSSettings, state: LocalState) -> NodeReport:
-    """Return the report, or an error if another LiteFS answered on this node's port."""
-    if report.name == settings.cluster.this_name and state.listener and not state.listener.is_ours:
-        return NodeReport(name=report.name, error="another LiteFS answers", is_down=True)
-    return report
 
 
 def _joining_problem(settings: LiteFSSettings) -> str:
@@ -164,7 +149,7 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
     rule = problem.rule
     is_here = problem.node == facts.settings.cluster.this_name
     if is_here and rule is Rule.NODE_DOWN:  # the checks of this machine have the cause, and its level
-        is_expected = state.mount != "responds" or bool(state.listener and not state.listener.is_ours)
+        is_expected = state.mount != "responds"
     elif is_here and rule is Rule.LEASE_UNKNOWN:
         is_expected = bool(facts.own.error)
     else:
@@ -182,7 +167,8 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
 
 def _summaries(facts: Facts) -> Iterator[tuple[str, str]]:
     """Yield each subject, and its text for the case that it has no problem."""
-    if lease := facts.lease:
+    lease = facts.lease
+    if lease and not facts.settings.has_fixed_primary:
         text = f"{lease.holder or 'no node'} holds the lease, {lease.leader} is the Raft leader (term {lease.term})."
         yield "lease", text if lease.votes else f"{text} {lease.vote_status}"
         if len(lease.members) > 1 and not lease.refused:

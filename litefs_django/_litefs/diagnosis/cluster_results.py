@@ -29,9 +29,9 @@ class Event:
 class ClusterStatus:
     """State of all nodes. `this` is the name of the node that has asked them.
 
-    `events` are the latest log lines, oldest first: of all nodes with Raft, otherwise only of `this`. `lease` is None
-    without Raft, or if it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the
-    primary role. `backups` has the state of each database's backup, without Raft only if `this` is the primary.
+    `events` are the latest log lines of all nodes, oldest first. `lease` is None unless the primary is elected, or if
+    it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the primary role. `backups`
+    has the state of each database's backup.
     `spaces` has the size of each database on `this`, and how much of it is free, by file name.
 
     With SYNCHRONOUS_MODE, `standbys` are the nodes that receive each write before it is acknowledged, and `standby`

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import psutil
+
 from litefs_django._litefs.config.changed_settings import as_text, changes
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.settings import LiteFSSettings
@@ -18,7 +20,7 @@ from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.deploy_commands import DEPLOY, RESTART, with_command
 from litefs_django._litefs.start.launch import SUPERVISOR_CONFIG
-from litefs_django._litefs.start.listening import Listener, bind_problem, host_and_port
+from litefs_django._litefs.start.listening import bind_problem
 from litefs_django._litefs.supervisor.watches.activity import is_stopped
 from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
 from litefs_django._litefs.system.node_file import ACCESS_HINT, NodeFile, is_litefs_up
@@ -40,7 +42,6 @@ class LocalState:
 
     generation: int | None
     mount: MountState
-    listener: Listener | None
     unresponsive_pid: int | None = None
 
     @property
@@ -64,25 +65,11 @@ def mount_state(mount_path: Path) -> MountState:
     return "responds"
 
 
-def check_http_port(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding]:
-    """Check who listens on HTTP_PORT. A system check (E019) reports other processes."""
-    host, port = host_and_port(settings)
-    address = f"{host or 'all interfaces'}, port {port}"
-    if state.listener is not None:
-        if state.listener.is_ours:
-            yield Finding("ok", "port", f"{state.listener} listens on {address}")
-    elif state.mount == "responds":
-        message = f"LiteFS is running, but does not listen on {address}, where the other nodes connect."
-        yield Finding("warning", "port", message, with_command(_RESTART_AFTER_CHANGE, DEPLOY))
-    elif bind_problem(host, port) is None:
-        yield Finding("ok", "port", f"{address} is free")
-
-
 def check_relay_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
     """Check that RELAY_PORT is in use while litefs_run is running, and free otherwise."""
     this = settings.cluster.this_node
     address = f"{settings.relay_host}, port {this.relay_port} (RELAY_PORT)"
-    problem = bind_problem(settings.relay_host, this.relay_port, is_relay=True)
+    problem = bind_problem(settings.relay_host, this.relay_port)
     if problem is None:
         if not is_supervised:
             return Finding("ok", "port", f"{address} is free")
@@ -143,7 +130,7 @@ def check_changed_settings(settings: LiteFSSettings) -> Iterator[Finding]:
 def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding]:
     """Yield the state of the mount, unless it is missing because LiteFS is down."""
     path = settings.mount_path
-    pid = state.listener.pid if state.listener and state.listener.is_ours else None
+    pid = _find_litefs_process(settings)
     if state.mount == "responds":
         process = f" (process {pid})" if pid is not None else ""
         yield Finding("ok", "mount", f"LiteFS responds on {path}{process}")
@@ -163,3 +150,12 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
     elif is_litefs_up(state.generation):
         hint = with_command(NAMESPACE_HINT, RESTART)
         yield Finding("error", "mount", f"LiteFS is not mounted at {path} for this process.", hint)
+
+
+def _find_litefs_process(settings: LiteFSSettings) -> int | None:
+    """Return the id of the process that listens at LiteFS's address; None if there is none, or it is another user's."""
+    address = NodeFile(settings.run_path).litefs_address()
+    for each in psutil.net_connections("tcp4"):
+        if each.status == psutil.CONN_LISTEN and ":".join(map(str, each.laddr)) == address:
+            return each.pid
+    return None

@@ -17,6 +17,7 @@ Level = Literal["ok", "warning", "error"]
 class RoleReason(Enum):
     """The reason why a node is the primary, a standby or another replica. Its name is a label of a metric."""
 
+    FIXED = "it is the fixed PRIMARY"
     CHOSEN = "an admin has chosen it"
     HIGH_PRIORITY = "it has a high PRIORITY"
     NONE_BETTER = "no other node would write much faster"
@@ -58,12 +59,12 @@ class NodeStatus:
     - `restarts`: how often LiteFS was restarted since then
     - `version`: of litefs_django
     - `written_at`: when the node received its last transaction
-    - `is_in_sync`: True if the node follows the primary closely, or is the primary; None if unknown or without Raft
+    - `is_in_sync`: True if the node follows the primary closely, or is the primary; None if unknown
     - `out_of_sync_since`: time since which it has not been in sync; None if it is
-    - `distance`: seconds of a round trip from the primary; None for the primary, and without Raft
-    - `reason`: why the node has its role; None without Raft
+    - `distance`: seconds of a round trip from the primary; None for the primary, and if unknown
+    - `reason`: why the node has its role; None if unknown
 
-    `cluster_status()` returns `free_space` to `written_at` for all nodes with Raft, otherwise only for this node.
+    `cluster_status()` returns `free_space` to `written_at` for all nodes under litefs_run.
     """
 
     name: str

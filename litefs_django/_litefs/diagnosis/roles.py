@@ -1,4 +1,4 @@
-"""The distance of each node to the primary, and why it has its role. Only with Raft."""
+"""The distance of each node to the primary, and why it has its role."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def distances(supervisor: SupervisorStatus) -> Mapping[str, float]:
     return lease.layout.distances.get(supervisor.node, {}) if lease else {}
 
 
-def role_reasons(supervisor: SupervisorStatus) -> dict[str, RoleReason]:
+def role_reasons(supervisor: SupervisorStatus, *, is_fixed: bool = False) -> dict[str, RoleReason]:
     """Return the reason for each connected node. Empty unless `supervisor` is the primary's answer."""
     lease = supervisor.lease
     primary = supervisor.node
@@ -27,8 +27,10 @@ def role_reasons(supervisor: SupervisorStatus) -> dict[str, RoleReason]:
         return {}
     layout = lease.layout
     record = lease.in_sync or NO_RECORD
-    reasons = {name: _of_replica(name, primary, layout, record) for name in lease.reachable if name != primary}
-    return {primary: _of_primary(primary, layout, supervisor), **reasons}
+    reasons = {
+        name: _of_replica(name, primary, layout, record, is_fixed) for name in lease.reachable if name != primary
+    }
+    return {primary: RoleReason.FIXED if is_fixed else _of_primary(primary, layout, supervisor), **reasons}
 
 
 def _of_primary(name: str, layout: Layout, supervisor: SupervisorStatus) -> RoleReason:
@@ -41,13 +43,14 @@ def _of_primary(name: str, layout: Layout, supervisor: SupervisorStatus) -> Role
     return RoleReason.NONE_BETTER
 
 
-def _of_replica(name: str, primary: str, layout: Layout, record: InSync) -> RoleReason:
+def _of_replica(name: str, primary: str, layout: Layout, record: InSync, is_fixed: bool) -> RoleReason:
     """Return why a replica is a standby, or why it is not."""
     if name in record.receivers:
         return _of_standby(name, primary, layout, record)
     if not layout.priority(name):
         return RoleReason.ONLY_READS
-    if name not in layout.candidates or name in record.out_of_sync_since:
+    # The replicas of a fixed primary are no candidates, but each can be its standby.
+    if (name not in layout.candidates and not is_fixed) or name in record.out_of_sync_since:
         return RoleReason.NOT_READY
     if layout.prefers(name, primary):
         return RoleReason.NEXT_PRIMARY

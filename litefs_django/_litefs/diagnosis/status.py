@@ -29,12 +29,13 @@ _DISK_TIMEOUT = 1.0  # seconds
 def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> ClusterStatus:
     """Ask all nodes. Returns within about 5 seconds, even if some do not answer. With `peers`, SECRET is not needed."""
     facts = gather_facts(settings, peers=peers)
-    lease = _as_lease(facts.lease) if facts.lease else None
-    primary = facts.supervisor(lease.holder if lease else None)
+    # With a fixed primary, terms and votes tell an owner nothing.
+    lease = _as_lease(facts.lease) if facts.lease and not settings.has_fixed_primary else None
+    primary = facts.supervisor(facts.lease.holder if facts.lease else None)
     times = out_of_sync_times(facts)
     standbys = find_standbys(facts)
     round_trips = distances(primary)
-    reasons = role_reasons(primary)
+    reasons = role_reasons(primary, is_fixed=settings.has_fixed_primary)
     nodes = {
         report.name: replace(_node(report, facts.supervisor(report.name), times), reason=reasons.get(report.name))
         for report in facts.reports
@@ -43,6 +44,9 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
         replace(nodes.get(node.name) or _witness(node.name, lease), distance=round_trips.get(node.name))
         for node in settings.cluster.nodes
     ]
+    if settings.cluster.is_listed and settings.has_fixed_primary:
+        replicas = [node for node in listed if node.role and node.name != settings.cluster.primary]
+        listed = [replace(node, is_candidate=False) if node in replicas else node for node in listed]
     if facts.is_own_litefs:
         listed += _heard_primary(listed[0], settings.max_lag)
     events = [

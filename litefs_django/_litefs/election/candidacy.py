@@ -22,7 +22,7 @@ from litefs_django._litefs.databases.positions import Positions, Txids, has_reac
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
-from litefs_django._litefs.raft.rules.in_sync import InSync, refusal_without_record
+from litefs_django._litefs.raft.rules.in_sync import InSync, refusal_beside_newer, refusal_without_record
 from litefs_django._litefs.raft.rules.layout import FAR, Layout
 from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
 from litefs_django._litefs.synchronous.receipts import ReceiptSender
@@ -311,14 +311,16 @@ class Candidacy:
         # Without the newest record, this node cannot tell if it lacks anything.
         is_record_known = not self.member.reports.missing_members
         self.member.tell(lacks_data=is_record_known)
-        may_other_take_over = is_record_known and bool(self._find_hopeful(self.member.in_sync))
+        is_elected = self.member.fixed_primary is None
+        hopeful = self._find_hopeful(self.member.in_sync) or self.member.reports.is_first_election
+        may_other_take_over = is_record_known and is_elected and bool(hopeful)
         await self._refuse(reason, has_old_data=not may_other_take_over)
 
     def _copies_of_peers(self) -> dict[str, Positions]:
         """Return the last reported positions of the other nodes that can become the primary."""
         copies: dict[str, Positions] = {}
         for name, hello in self.member.peers.items():
-            if hello.copies is not None and self.member.may_get_lease(name):
+            if hello.copies is not None and self.member.may_succeed(name):
                 copies[name] = parse_positions(hello.copies)
         return copies
 
@@ -350,21 +352,42 @@ class Candidacy:
         """Decide if this node's data allows it to become the primary."""
         name = self.member.name
         record = self.member.in_sync
-        if record.nodes == self.member.member_list.names == (name,):
+        if self._is_alone(record):
             # No other node can have newer data, even if this disk was restored from an older copy.
-            return _Verdict(InSync(version=record.version + 1, nodes=record.nodes))
+            return _Verdict(InSync(version=record.version + 1, nodes=(name,)))
         if record.final is not None and self.is_stopping():
             # If all nodes are stopping, this one's commits might reach no other (DESIGN.md, "All nodes stop").
             return _Verdict()
         if missing := self.member.reports.missing_members:
             return _Verdict(reason=refusal_without_record(missing))
+        if self.member.reports.is_first_election:
+            if self.positions is None:
+                return _Verdict()
+            if ahead := self._find_rivals_ahead():
+                return _Verdict(reason=refusal_beside_newer(ahead, is_fixed=self.member.fixed_primary is not None))
         received = self.receipts.received if self.receipts else None
         if record.allows(name, self.positions, received):
             return _Verdict(record)
         if self.positions is None:
             # LiteFS does not answer, so nothing is known to be wrong with the data.
             return _Verdict()
-        return _Verdict(reason=record.refusal(name, self.member.peers, self._find_hopeful(record), received))
+        hopeful = self._find_hopeful(record)
+        is_fixed = self.member.fixed_primary is not None
+        return _Verdict(reason=record.refusal(name, self.member.peers, hopeful, received, is_fixed=is_fixed))
+
+    def _is_alone(self, record: InSync) -> bool:
+        member = self.member
+        if member.fixed_primary is not None:
+            return member.nodes == {member.name}
+        return record.nodes == member.member_list.names == (member.name,)
+
+    def _find_rivals_ahead(self) -> list[str]:
+        """Return the nodes that could be the primary, and have more transactions. Their LiteFS need not be up yet."""
+        own = self._txids or {}
+        rivals = {name: hello for name, hello in self.member.peers.items() if hello.priority}
+        return [
+            name for name, hello in rivals.items() if is_behind(own, self._last_known(hello) or hello.initial_txids)
+        ]
 
     async def _refuse(self, reason: str, *, has_old_data: bool) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.config.settings import SynchronousMode
 from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
@@ -22,7 +21,7 @@ from litefs_django._litefs.election.http_server import serve_http
 from litefs_django._litefs.election.lease import LeaseService
 from litefs_django._litefs.election.lock_need import LockNeed
 from litefs_django._litefs.election.pause_guard import PauseGuard
-from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
+from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.control import NAME as CONTROL
 from litefs_django._litefs.peers.identity import LAST_TRANSACTIONS, TUNNEL
@@ -31,7 +30,7 @@ from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.proposals import hand_over_leadership
 from litefs_django._litefs.replication import last_transactions
 from litefs_django._litefs.replication.events import OwnEvents
-from litefs_django._litefs.replication.pending_transactions import PendingTransactions, Source
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.relay import Relay
 from litefs_django._litefs.replication.spare_connections import FarNodes
 from litefs_django._litefs.replication.tunnel import serve_tunnel
@@ -60,7 +59,7 @@ _MAX_THREADS = 64
 _EARLY_BEAT = LEASE_HEARTBEAT / 3
 
 
-def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode) -> int:
+def run(config: LeaseProcessConfig) -> int:
     """Run until SIGTERM or SIGINT. Return the exit status: 0, EXIT_RESTART, or 1 if it cannot start."""
     handler = logging.StreamHandler()
     handler.setFormatter(LevelFormatter())
@@ -70,7 +69,7 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
         logger.info("Running at normal CPU priority. A higher one needs CAP_SYS_NICE, or LimitNICE=-10 in systemd.")
 
     async def run_in_loop() -> int:
-        return await _LeaseProcess(config, options, synchronous_mode).run()
+        return await _LeaseProcess(config).run()
 
     try:
         return asyncio.run(run_in_loop())
@@ -82,7 +81,7 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
 class _LeaseProcess:
     """Creates the parts of the process, runs them, and passes events between them. Used in the event loop."""
 
-    def __init__(self, config: LeaseProcessConfig, options: LeaseProcessOptions, mode: SynchronousMode) -> None:
+    def __init__(self, config: LeaseProcessConfig) -> None:
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._tasks = BackgroundTasks()
@@ -97,8 +96,9 @@ class _LeaseProcess:
             ttl=config.ttl,
             directory=config.directory,
             is_bootstrap=config.is_bootstrap,
-            is_synchronous=bool(mode),
-            priority=options.priority,
+            is_synchronous=bool(config.synchronous_mode),
+            priority=config.priority,
+            fixed_primary=config.fixed_primary,
         )
         self._following = Following(config, self._member, self._node_file)
         spool = Spool(config.directory)
@@ -108,14 +108,14 @@ class _LeaseProcess:
         self._events: OwnEvents | None = None
         self._lock_need: LockNeed | None = None
         if litefs := self._following.litefs:
-            incoming = PendingTransactions(self._node_file.set_waiting_since, Source.RELAY)
+            incoming = PendingTransactions(self._node_file.set_waiting_since)
             followed = self._following.saver.followed_grant
             keeper = Safekeeper(spool, self._following.read_positions, incoming.has_applied, followed)
             self._receipts = ReceiptSender(self._member, incoming, keeper)
             self._events = OwnEvents(incoming, litefs.base_url, litefs.positions)
-            self._lock_need = LockNeed(self._member, self._receipts, litefs, config.run_path, priority=options.priority)
+            self._lock_need = LockNeed(self._member, self._receipts, litefs, config.run_path, priority=config.priority)
 
-        self._relay = self._create_relay(options)
+        self._relay = self._create_relay()
         self._far_nodes = FarNodes(config.name, self._relay.spares, config.run_path)
         self._lease = self._create_lease(spool)
         self._in_sync = InSyncTracker(
@@ -128,12 +128,12 @@ class _LeaseProcess:
             update=self._lease.update_in_sync,
             reserved=[OWN_START],
         )
-        self._standby = self._create_standby(mode) if litefs else None
+        self._standby = self._create_standby() if litefs else None
         self._pause_guard = PauseGuard(self._member, self._lease)
         self._member.on_change = partial(call_in_loop, self._loop, self._on_change)
         self._member.after_step = self._beat_if_due
 
-    def _create_relay(self, options: LeaseProcessOptions) -> Relay:
+    def _create_relay(self) -> Relay:
         config = self._config
         following = self._following
         litefs = urlsplit(config.litefs_url or "")
@@ -145,7 +145,7 @@ class _LeaseProcess:
             holds=following.try_to_replicate_from,
             serve_raft=self._member.connections.serve,
             services={
-                TUNNEL: partial(serve_tunnel, options.application, options.https_identity),
+                TUNNEL: partial(serve_tunnel, config.application, config.https_identity),
                 LAST_TRANSACTIONS: partial(
                     last_transactions.serve, config.data_path, lambda: following.history, following.saver.last_followed
                 ),
@@ -177,9 +177,10 @@ class _LeaseProcess:
             on_grant=self._on_grant,
         )
 
-    def _create_standby(self, mode: SynchronousMode) -> Standby | None:
+    def _create_standby(self) -> Standby | None:
         """Create the file in which commits look for confirmations. Without SYNCHRONOUS_MODE, return None."""
         file = ReceivedFileWriter(self._config.run_path)
+        mode = self._config.synchronous_mode
         if not mode:
             file.begin(0)  # no commit waits
             return None

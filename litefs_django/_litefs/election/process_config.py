@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, SynchronousMode
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.system.json_records import ConfigFile
 
@@ -27,15 +27,8 @@ class LeaseProcessConfig(ConfigFile):
     key: str  # of the lease, in LiteFS's requests
     litefs_url: str | None  # of this node's LiteFS; None for a witness
     run_path: Path  # for the node file and the control socket
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaseProcessOptions(ConfigFile):
-    """Further configuration, which the supervisor passes in a second file.
-
-    `priority` is this node's PRIORITY, `application` its URL, and `https_identity` is for requests to that URL.
-    """
-
+    fixed_primary: str | None = None
+    synchronous_mode: SynchronousMode = True
     priority: int = DEFAULT_PRIORITY
-    application: str | None = None
-    https_identity: Identity | None = None
+    application: str | None = None  # this node's URL
+    https_identity: Identity | None = None  # for requests to `application`

@@ -47,7 +47,7 @@ class BackupReport:
 
 
 def backup_reports(facts: Facts) -> Iterator[BackupReport]:
-    """Yield a report for each database if there is a backup. Without Raft, only the primary knows its state."""
+    """Yield a report for each database if there is a backup."""
     if not facts.settings.backup:
         return
     for name, supervisor in facts.supervisors.items():

@@ -15,7 +15,6 @@ from litefs_django._litefs.config.own_litefs import followed_name, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.disk import wanted_space
-from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
 from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.clocks import clock_offsets
@@ -23,7 +22,6 @@ from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, 
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, UPGRADE_HINT, is_supervisor_too_old
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +29,7 @@ class Facts:
     """A snapshot of the cluster.
 
     - `reports`: the answer of each data node's LiteFS
-    - `supervisors`: by name, of all nodes with Raft, otherwise only of this one
+    - `supervisors`: by name, of all nodes
     - `clocks`: the lower and upper bound of each other node's clock offset, in seconds; positive if it is ahead
     - `is_own_litefs`: True if the site runs LiteFS itself; then only this node is known
     - `forwarding_error`: on such a replica, why the primary does not answer at PRIMARY_URL; None if it was not asked
@@ -89,7 +87,7 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
             witness_clocks[name] = (status.time - time.time(), status.time - began)
         return status
 
-    names = list(relays.urls) if settings.has_relay else [cluster.this_name]
+    names = list(relays.urls)
     reports = run_in_thread(lambda: ask_all_nodes(peers, list(peers.urls), timeout))
     clocks = run_in_thread(lambda: clock_offsets(peers, [node.name for node in cluster.others], timeout))
     silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in names}
@@ -134,7 +132,7 @@ def _gather_own_facts(settings: LiteFSSettings, peers: Peers, timeout: float) ->
 
 def _ask_primary_server(settings: LiteFSSettings, followed: str | None, timeout: float) -> str | None:
     """Return why no primary answers at PRIMARY_URL, or "". Return None if this node forwards nothing."""
-    primary = settings.find_primary(followed)
+    primary = settings.cluster.find_primary(followed)
     if primary is None or primary.url is None or settings.forwarding != "forward":
         return None
     url = primary.url
@@ -153,8 +151,6 @@ def _ask_primary_server(settings: LiteFSSettings, followed: str | None, timeout:
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:
     """Return this node's status. Complete it from the disk if the supervisor is down."""
     status = ask_own_status(settings.run_path, timeout)
-    if is_supervisor_too_old(settings.run_path):
-        return replace(status, problems=[Rule.NODE_FAULT.problem(OLD_SUPERVISOR, fix=UPGRADE_HINT), *status.problems])
     # With problems, stay off the disk: one of them may be that it hangs.
     if status.wanted_space or status.problems:
         return status

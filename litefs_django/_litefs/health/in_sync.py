@@ -1,4 +1,4 @@
-"""Nodes that are in sync, the standby, and the problems with them. Only with Raft."""
+"""Nodes that are in sync, the standby, and the problems with them."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def out_of_sync_times(facts: Facts) -> dict[str, datetime | None]:
 
 
 def _possible_primaries(facts: Facts, lease: LeaseStatus) -> list[str]:
-    members = [node for node in facts.settings.cluster.data_nodes if node.name in lease.members]
-    return [node.name for node in members if node.priority > 0]
+    names = [node.name for node in facts.settings.cluster.data_nodes if node.priority > 0]
+    return names if facts.settings.has_fixed_primary else [name for name in names if name in lease.members]
 
 
 def find_standbys(facts: Facts) -> tuple[str, ...]:
@@ -90,6 +90,8 @@ def _advise(facts: Facts, record: InSync) -> str:
     needed = [name for name in record.nodes if name not in facts.answering]
     start = " or ".join(needed) or "all nodes with their own disks"
     best = _most_advanced(facts, record)
+    if facts.settings.has_fixed_primary and best != facts.settings.cluster.primary:
+        return f'Start {start}. If that data is lost for good, set LITEFS["PRIMARY"] to {best or "another node"}.'
     chosen = f"{best}, the most advanced node that answers" if best else "that node"
     return with_command(
         f"Start {start}. If that data is lost for good, run `manage.py litefs_promote {best or 'NODE'} "

@@ -33,10 +33,9 @@ def find_problems(facts: Facts) -> list[Problem]:
     if facts.is_own_litefs:
         return [*own_litefs_problems(facts), *_node_problems(facts)]
     problems = list(replication_problems(facts))
-    if facts.settings.has_lease_process:
-        problems += _lease_problems(facts)
-        problems += _voter_problems(facts)
-        problems += in_sync_problems(facts)
+    problems += _lease_problems(facts)
+    problems += _voter_problems(facts)
+    problems += in_sync_problems(facts)
     problems += _node_problems(facts)
     problems += _server_problems(facts)
     problems += _load_problems(facts)
@@ -50,7 +49,8 @@ def _lease_problems(facts: Facts) -> Iterator[Problem]:
         if status.lease is None and (status is facts.own or not status.error):
             reason = status.error or f"The lease process of {name} does not answer."
             yield Rule.LEASE_UNKNOWN.problem(f"The lease is unknown: {reason}", name)
-    lease = facts.lease
+    # A fixed primary needs no majority.
+    lease = None if facts.settings.has_fixed_primary else facts.lease
     if lease and lease.leader is None:
         message = f"No Raft leader (term {lease.term}), so no node can be primary. {lease.vote_status}"
         yield Rule.NO_MAJORITY.problem(message)
@@ -70,8 +70,8 @@ def _voter_problems(facts: Facts) -> Iterator[Problem]:
         return
     for name, reason in lease.refused.items():
         yield Rule.VOTER_REFUSED.problem(reason, name)
-    if not lease.members:
-        # A new cluster has no members yet.
+    if not lease.members or facts.settings.has_fixed_primary:
+        # A new cluster has no members yet, and the replicas of a fixed primary never vote.
         return
     views = {name: status.lease for name, status in facts.supervisors.items() if status.lease}
     for name in lease.members:
@@ -92,7 +92,6 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
     if facts.lease:
         running.update(facts.lease.reachable)
     for name, status in facts.supervisors.items():
-        # Without Raft, LiteFS may run without litefs_run.
         if name in running and status.error and (status is not facts.own or status.hangs):
             yield Rule.SUPERVISOR_DOWN.problem(f"{name}: litefs_run does not answer.", name)
         for problem in status.problems:

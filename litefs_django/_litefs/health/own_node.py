@@ -42,7 +42,7 @@ def replica_problems(
     name = settings.cluster.this_name
     problems = list(connection_problems(settings, name, followed, lag))
     yield from problems
-    primary = settings.find_primary(followed)
+    primary = settings.cluster.find_primary(followed)
     if primary is None or problems:
         return
     message = f"{name} cannot send requests to the primary, {primary.name!r}"

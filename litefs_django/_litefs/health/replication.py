@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
-from litefs_django._litefs.config.own_litefs import missing_route
-from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings, Node
-from litefs_django._litefs.health.deploy_commands import CHECK, LOGS, REGAIN_MAJORITY, STOP_OTHER, with_command
+from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings
+from litefs_django._litefs.health.deploy_commands import CHECK, REGAIN_MAJORITY, STOP_OTHER, with_command
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.peers import NodeReport
 
@@ -19,9 +18,8 @@ _NO_MAJORITY = (
     "then, the site is read-only, and pages may show old data."
 )
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
-    "static": ('Start the node in LITEFS["PRIMARY"].', None),
+    "static": ('Start the node in LITEFS["PRIMARY"]. If its data is lost, set that to another node.', None),
     "raft": (_NO_MAJORITY, REGAIN_MAJORITY),
-    "consul": ("Check that the nodes can connect to Consul. LiteFS's log contains the reason.", LOGS),
 }
 
 
@@ -97,14 +95,9 @@ def _replica_problems(
     settings: LiteFSSettings, replica: NodeReport, followed: str | None, primary: NodeReport
 ) -> Iterator[Problem]:
     node = replica.name
-    problems = list(connection_problems(settings, node, followed, replica.lag))
     if followed is not None and followed != primary.name:
-        if problems or not _is_alias(settings, node, followed, primary):
-            yield Rule.REPLICA_BEHIND.problem(f"{node} follows {followed}, but {primary.name} is primary.", node)
-        elif fix := missing_route(settings, Node(name=followed, address=followed), node):
-            message = f"{node} replicates, but cannot send requests to the primary, which LiteFS calls {followed!r}."
-            yield Rule.SERVER_UNREACHABLE.problem(message, node, fix)
-    yield from problems
+        yield Rule.REPLICA_BEHIND.problem(f"{node} follows {followed}, but {primary.name} is primary.", node)
+    yield from connection_problems(settings, node, followed, replica.lag)
     for name in sorted(primary.positions.keys() | replica.positions.keys()):
         here = replica.positions.get(name)
         there = primary.positions.get(name)
@@ -116,14 +109,6 @@ def _replica_problems(
         elif here.txid > there.txid or (here.txid == there.txid and here != there):
             message = f"{name} on {node} differs from the primary's: position {here}, on {primary.name} {there}."
             yield Rule.REPLICA_DIFFERS.problem(message, node)
-
-
-def _is_alias(settings: LiteFSSettings, replica: str, followed: str, primary: NodeReport) -> bool:
-    """Return True if `followed` stands for the primary. A site's own litefs.yml can have any lease.hostname."""
-    if primary.info is not None and followed == primary.info.primary:
-        return True
-    # With a static lease, a replica only repeats its own litefs.yml.
-    return settings.has_fixed_primary and (followed == replica or settings.cluster.get(followed) is None)
 
 
 def connection_problems(

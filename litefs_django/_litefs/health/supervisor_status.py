@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from itertools import zip_longest
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
 from litefs_django._litefs.backup.delays import Delays
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.errors import UPGRADE_HINT, SupervisorError
+from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.overload import Overload
 from litefs_django._litefs.peers.control import ask, ask_node
 from litefs_django._litefs.peers.peers import Peers
@@ -58,7 +57,7 @@ class SupervisorStatus:
     seconds_without_primary: float | None = None  # their sum within `uptime`
     unplanned_changes: Sequence[UnplannedChange] = ()  # the last ones that made this node the primary, oldest first
 
-    lease: LeaseStatus | None = None  # None without Raft, or if the lease process does not answer
+    lease: LeaseStatus | None = None  # None if the lease process does not answer
     synchronous_mode: str | None = None
     refuses_writes: bool = False  # this primary lacks the standby that its `synchronous_mode` requires
     is_chosen: bool = False  # an admin has made this node the primary
@@ -85,32 +84,25 @@ class SupervisorStatus:
     alerts: Mapping[str, Any] = field(default_factory=dict)  # what was sent (alerts/ledger.py); empty if they are off
     alert_errors: Mapping[str, str] = field(default_factory=dict)  # by channel, like "URLS[0]" or HEARTBEAT_CHANNEL
 
-    def as_json(self) -> dict[str, Any]:
-        content = asdict(self)
-        # Format 6 expects pairs as problems.
-        content["problems"] = [(problem.message, problem.hint) for problem in self.problems]
-        content["problem_ids"] = [problem.id for problem in self.problems]
-        return content
-
-    @classmethod
-    def read(cls, content: Mapping[str, Any]) -> SupervisorStatus:
-        # Format 3 and older send no "problem_ids". Their answer must not break the status that names them as too old.
-        pairs = zip_longest(content.get("problems", ()), content.get("problem_ids", ()))
-        problems = [Problem(message, hint, id=id or Rule.NODE_FAULT.id) for (message, hint), id in pairs]
-        return from_json(cls, content, problems=problems)
-
 
 def ask_own_status(run_path: Path, timeout: float) -> SupervisorStatus:
     """Return the status of this node's supervisor; only an `error` if it does not answer."""
     try:
-        return SupervisorStatus.read(ask(run_path, "status", timeout=timeout))
+        return _read(ask(run_path, "status", timeout=timeout))
     except SupervisorError as error:
         return SupervisorStatus(error=str(error))
 
 
 def ask_status(peers: Peers, name: str, timeout: float) -> SupervisorStatus:
-    """Return the status of another node's supervisor; only an `error` if it does not answer. Raft only."""
+    """Return the status of another node's supervisor; only an `error` if it does not answer."""
     try:
-        return SupervisorStatus.read(ask_node(peers, name, "status", timeout=timeout))
+        return _read(ask_node(peers, name, "status", timeout=timeout))
     except SupervisorError as error:
         return SupervisorStatus(node=name, error=str(error))
+
+
+def _read(content: Mapping[str, Any]) -> SupervisorStatus:
+    try:
+        return from_json(SupervisorStatus, content)
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        raise SupervisorError(f"litefs_run has answered in the format of another version. {UPGRADE_HINT}") from error

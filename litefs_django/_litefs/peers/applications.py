@@ -1,6 +1,6 @@
 """Connections to the application servers of the nodes, at their URL.
 
-With Raft, an https URL may have a certificate that is derived from SECRET, and may ask for one.
+An https URL may have a certificate that is derived from SECRET, and may ask for one.
 """
 
 from __future__ import annotations
@@ -39,13 +39,11 @@ def https_identity(settings: LiteFSSettings) -> Identity | None:
 
     It is derived from `settings`, unless this process has called `use_issued_identity`.
     """
-    if not settings.has_relay:
-        return None
-    if not any(urlsplit(node.url or "").scheme == "https" for node in settings.cluster.nodes):
+    if not settings.secrets or not any(urlsplit(node.url or "").scheme == "https" for node in settings.cluster.nodes):
         return None
     if _issued is not None:
         return _issued
-    # This needs `cryptography`, which only sites with Raft have.
+    # This import is slow, and most sites do not need it.
     from litefs_django._litefs.peers.certificates import issue_for_https
 
     return issue_for_https(settings.cluster.this_name, settings.secrets)

@@ -7,7 +7,7 @@ One request per connection, each message one line of JSON:
     <- {"done": "web2 is the primary now."}             or {"error": "..."}
 
 `status` returns a SupervisorStatus as JSON, `promote` and `stop` return a sentence, `stop` before the node has
-stopped. With Raft, supervisors also ask each other, through the relays. They mark a `promote` as `forwarded`, so that
+stopped. Supervisors also ask each other, through the relays. They mark a `promote` as `forwarded`, so that
 it is not forwarded again. Unless it is `automatic`, the new primary then gets `keep_role`.
 """
 

@@ -166,10 +166,6 @@ class LiteFSClient:
         """Return True if LiteFS waits for readers with a transaction from a primary."""
         return any(b"litefs.(*Store).processLTXStreamFrame" in stack for stack in self._find_lock_waits())
 
-    def is_following(self) -> bool:
-        """Return True if this replica follows a primary. /info cannot tell if a static lease has no `hostname`."""
-        return bool(self._find_goroutines(b"litefs.(*Store).monitorLeaseAsReplica"))
-
     def _find_lock_waits(self) -> list[bytes]:
         return self._find_goroutines(b"litefs.(*DB).AcquireWriteLock")
 
@@ -268,7 +264,7 @@ class LiteFSClient:
         return HTTPSConnection(parts.hostname or "", parts.port, timeout=self.timeout, context=context)
 
     def _connect(self, connection: HTTPConnection) -> None:
-        if connection.port == 0:  # with Raft, litefs_run chooses the port of this node's LiteFS
+        if connection.port == 0:  # litefs_run chooses the port of this node's LiteFS
             raise LiteFSApiError("litefs_run is not running.")
         # http.client's own function would wait for DNS, also during a failover.
         connection._create_connection = host_names.create_connection  # type: ignore[attr-defined]

@@ -8,12 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection
 
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, SettingProblem
 from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, RelayEndpoint
+from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each
 
 # Nothing listens on the port, or a relay has closed the connection because it cannot reach its LiteFS.
@@ -25,13 +27,11 @@ class Peers:
     """URLs of all data nodes by name: LiteFS's own or, with an `identity`, the other nodes' relays.
 
     If `idle` is a dictionary, `info` and `positions` keep their connections there: a TLS handshake costs more.
-    `fixed_primary` is the node that a replica follows if its lease names none.
     """
 
     urls: Mapping[str, str]
     identity: Identity | None = None
     idle: dict[str, deque[HTTPConnection]] | None = None
-    fixed_primary: str | None = None
 
     def client(self, name: str, timeout: float = 2.0) -> LiteFSClient:
         """Return a client for the LiteFS of a node. Raise KeyError if there is no such node."""
@@ -51,24 +51,29 @@ class Peers:
 
 
 def peers_from_settings(settings: LiteFSSettings) -> Peers:
-    """Return the data nodes in LITEFS["NODES"]. Raft requires the extra "raft" (`missing_extra`)."""
-    nodes = settings.cluster.data_nodes
-    if not settings.has_relay:
-        return Peers({node.name: node.http_url for node in nodes}, fixed_primary=settings.cluster.primary)
-    from litefs_django._litefs.config.generate import ConfigGenerator
+    """Return the data nodes in LITEFS["NODES"]. A single node needs no identity."""
+    cluster = settings.cluster
+    urls = {node.name: node.relay_url for node in cluster.data_nodes}
+    if cluster.this_name in urls:  # a witness has no LiteFS
+        urls[cluster.this_name] = local_litefs_url(settings)
+    if len(cluster.nodes) == 1:
+        return Peers(urls)
+    # This import is slow, and a server's start does not need it.
     from litefs_django._litefs.peers.certificates import issue
 
-    this = settings.cluster.this_name
-    urls = {node.name: node.relay_url for node in nodes}
-    if this in urls:  # a witness has no LiteFS
-        urls[this] = ConfigGenerator(settings).local_url
-    return Peers(urls, issue(this, settings.secrets))
+    return Peers(urls, issue(cluster.this_name, settings.secrets))
+
+
+def local_litefs_url(settings: LiteFSSettings) -> str:
+    """Return the base URL of this node's LiteFS. Its port is 0 while litefs_run, which chooses it, is not running."""
+    if is_own_litefs(settings):
+        return f"http://127.0.0.1:{settings.cluster.this_node.http_port}"
+    return f"http://{NodeFile(settings.run_path).litefs_address() or '127.0.0.1:0'}"
 
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if packages are required but not installed."""
     for extra, key, value, is_used in (
-        ("raft", "LEADER_ELECTION", settings.leader_election, settings.has_lease_process),
         ("backup", "BACKUP", settings.backup, settings.backup is not None),
         ("alerts", "ALERTS", "URLS", settings.alerts and settings.alerts.urls),
     ):
@@ -113,10 +118,7 @@ def ask_all_nodes(peers: Peers, names: Sequence[str], timeout: float = 2.0) -> l
     """
 
     def ask(client: LiteFSClient, name: str) -> NodeReport:
-        info = client.info()
-        if peers.fixed_primary and not info.is_primary and info.primary is None and client.is_following():
-            info = replace(info, primary=peers.fixed_primary)
-        return NodeReport(name=name, info=info, lag=client.lag(), positions=client.positions())
+        return NodeReport(name=name, info=client.info(), lag=client.lag(), positions=client.positions())
 
     reports = _reports(peers, names, ask, timeout)
     primaries = [name for name, report in reports.items() if report.is_primary]
@@ -135,7 +137,7 @@ def _reports(
         try:
             return ask(peers.client(name, timeout), name)
         except LiteFSApiError as error:
-            # With Raft, this node's own URL has port 0 while litefs_run is not running.
+            # This node's own URL has port 0 while litefs_run is not running.
             is_down = isinstance(error.__cause__, _NOT_RUNNING) or peers.urls[name].endswith(":0")
             has_timed_out = isinstance(error.__cause__, TimeoutError)
             return NodeReport(name=name, error=str(error), is_down=is_down, has_timed_out=has_timed_out)

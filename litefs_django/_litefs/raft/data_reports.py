@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.member_protocol import Member
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
 
@@ -20,8 +21,7 @@ class DataReports:
         self.stored_record = NO_RECORD
         self.copies: Mapping[str, str] | None = None  # "TXID/checksum" of each database
         self.is_disk_full = False
-        # The nodes that were refused as too old, and have not returned with an upgrade.
-        self.too_old: frozenset[str] = frozenset()
+        self.initial_txids: Txids = {}
 
         self._member = member
         self._is_bootstrap = is_bootstrap
@@ -44,11 +44,10 @@ class DataReports:
         if member.state.in_sync.version != 0 or self._is_bootstrap:
             return []
         if not stored_by:
-            # Format 1 keeps no record, and its primary may have continued without this node.
-            if refused := self.too_old.intersection(member.member_list.names):
-                return sorted(refused)
-            # The cluster is new, unless the absent members have a record.
             connected = {member.name, *member.peers}
+            if self.is_first_election:
+                return sorted(set(member.nodes if member.fixed_primary else member.member_list.names) - connected)
+            # The absent members may have a record.
             if member.member_list.has_majority(connected):
                 return []
             return sorted(set(member.member_list.names) - connected)
@@ -57,6 +56,14 @@ class DataReports:
         with_record = {name for name, record in on_disks.items() if record.version}
         is_majority_known = 2 * len(stored_by & with_record) > len(stored_by)
         return [] if is_majority_known else sorted(stored_by - with_record)
+
+    @property
+    def is_first_election(self) -> bool:
+        """True if no record is known, and no node has been the primary. Any node may then have the newest data.
+
+        The cluster is new, or its nodes have run another LiteFS or format 1, or the fixed primary has lost its disk.
+        """
+        return not self._is_bootstrap and self._member.state.grants == 0 and self.newest_record.version == 0
 
     def is_stored(self, version: int) -> bool:
         """Return True if each majority of the members has a disk with this version of the record, or a newer one."""

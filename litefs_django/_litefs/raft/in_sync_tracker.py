@@ -8,6 +8,7 @@ import logging
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from litefs_django._litefs.databases.positions import (
     has_reached,
     parse_positions,
 )
-from litefs_django._litefs.databases.transaction_files import file_name, history_contains
+from litefs_django._litefs.databases.transaction_files import file_name, history_contains, last_positions
 from litefs_django._litefs.raft.follower_watch import INTERVAL, MAX_LAG, FollowerWatch
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
@@ -131,6 +132,8 @@ class InSyncTracker:
         self._copies_valid_until = 0.0  # by `monotonic`
         self._problem = ""  # the last logged error of a write
         self.member.reports.stored_record = self._file.record
+        with suppress(OSError):  # a witness has no databases, and LiteFS reports those that it cannot read
+            self.member.reports.initial_txids = {name: at.txid for name, at in last_positions(self.data_path).items()}
 
     def on_change(self) -> None:
         """Wake `keep_storing` for a newer record. Call this after each change of the replicated state."""
@@ -226,7 +229,7 @@ class InSyncTracker:
     @property
     def _other_members(self) -> set[str]:
         """The other nodes that could become the primary."""
-        return {name for name in self._others if self.member.may_get_lease(name)}
+        return {name for name in self._others if self.member.may_succeed(name)}
 
     def _lagging_candidates(self, watch: FollowerWatch) -> set[str]:
         """Return the nodes that could enter the set, but have not reported this node's positions."""

@@ -33,6 +33,7 @@ from time import monotonic
 from typing import Unpack
 
 from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
+from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.data_reports import DataReports
 from litefs_django._litefs.raft.leader_placement import LeaderPlacement
 from litefs_django._litefs.raft.lease_status import LeaseStatus
@@ -71,6 +72,7 @@ class LocalMember:
 
     - `name`, `nodes`: the name of this node, and all names in NODES
     - `ttl`, `is_synchronous`, `priority`: the settings LEASE_TTL (in seconds), SYNCHRONOUS_MODE and PRIORITY
+    - `fixed_primary`: the setting PRIMARY. That node is the only member, and the others only apply its log.
     - `directory`: for the Raft file. Raise LeaseError if that file is not usable.
     - `is_bootstrap`: True for `litefs_run --bootstrap`, which gives up members that are lost
 
@@ -91,9 +93,11 @@ class LocalMember:
         is_bootstrap: bool = False,
         is_synchronous: bool = False,
         priority: int = DEFAULT_PRIORITY,
+        fixed_primary: str | None = None,
     ) -> None:
         self.name = name
         self.nodes = frozenset(nodes)
+        self.fixed_primary = fixed_primary
         self.times = LeaseTimes(ttl)
         # The last hello of each peer. One that differs only in its times does not replace it (`on_times`).
         self.peers: dict[str, Hello] = {}
@@ -159,7 +163,7 @@ class LocalMember:
     @property
     def member_list(self) -> MemberList:
         """The newest member list that this node has received."""
-        return self._file.record.member_list
+        return self.membership.member_list
 
     @property
     def is_member(self) -> bool:
@@ -172,6 +176,10 @@ class LocalMember:
     def may_get_lease(self, name: str) -> bool:
         """Return True for members, unless their removal has begun."""
         return self.membership.may_get_lease(name)
+
+    def may_succeed(self, name: str) -> bool:
+        """Return True if the node can be the next primary. An admin can make any node the next fixed one."""
+        return self.fixed_primary is not None or self.may_get_lease(name)
 
     @property
     def in_sync(self) -> InSync:
@@ -306,7 +314,8 @@ class LocalMember:
             return False
         if self.placement.is_leaving or self._raft.has_unapplied_entries():
             return False
-        return self.is_voting and self.raft_leader is not None and not self._is_file_update_pending()
+        awaits_vote = self.is_member and not self.is_voting
+        return not awaits_vote and self.raft_leader is not None and not self._is_file_update_pending()
 
     # The Raft file.
 
@@ -323,9 +332,10 @@ class LocalMember:
     def _is_file_update_pending(self) -> bool:
         """Return True if a step may write the Raft file even without a campaign or another node's message."""
         record = self._file.record
-        is_complete = record.has_vote_record and record.cluster_id and record.member_list.names
-        if not is_complete:
+        if not record.cluster_id or not self.member_list.names or (self.is_member and not record.has_vote_record):
             return True
+        if self.fixed_primary is not None:
+            return False
         if self.membership.wanted_list is not None and self._raft.is_leader:
             return True
         # Each new leader writes the member list again, with its term.
@@ -351,10 +361,12 @@ class LocalMember:
             nodes=sorted(self.nodes),
             member_list=self.member_list,
             ttl=self.times.ttl,
+            fixed_primary=self.fixed_primary,
             cluster_id=self.cluster_id,
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
             is_voting=self.is_voting,
+            initial_txids=self.reports.initial_txids,
             in_sync=self.reports.stored_record,
             # The primary chooses its standby, the replica that confirms each write, among the nodes with `copies`.
             copies=None if self.reports.declines_standby_role else self.reports.copies,
@@ -370,10 +382,12 @@ class LocalMember:
 
     def on_hello(self, name: str, hello: Hello) -> None:
         """Process the hello of a node whose settings agree with this one's. That node is a peer from now on."""
+        if name == self.fixed_primary and not hello.is_voting and self.state.grants:
+            # Only that node had the log. Starting now lets this one be its standby from the first write on.
+            raise LeaseError(f"{name}, the fixed primary, has restarted. Restarting with an empty log.")
         self._store_cluster_id(hello.cluster_id)
         self.on_times(name, hello)
         self.membership.on_hello(name, hello)
-        self.reports.too_old -= {name}
         previous = self.peers.get(name)
         self.peers = {**self.peers, name: hello}
         # A node measures a round trip when the time of its hello returns as an echo. The first election needs the
@@ -392,11 +406,10 @@ class LocalMember:
             self._expiry_timer.postpone(self.state, steady_time(), times.lease_left)
         self._distances.on_hello(name, times, monotonic())
 
-    def on_too_old(self, name: str, hello: Hello) -> None:
-        """Process the hello of a node that is refused only for its version (DESIGN.md, "Nodes that are too old")."""
+    def on_other_version(self, name: str, hello: Hello) -> None:
+        """Process the hello of a node that is refused only for its version (DESIGN.md, "Other versions")."""
         self._store_cluster_id(hello.cluster_id)
         self.membership.learn_from(name, hello)
-        self.reports.too_old |= {name}
 
     def on_refused(self, hello: Hello) -> None:
         """Process the hello of a node that must not connect.

@@ -17,6 +17,7 @@ from litefs_django._litefs.raft.rules.timing import LeaseTimes
 class Member(Protocol):
     name: str
     nodes: frozenset[str]
+    fixed_primary: str | None
     times: LeaseTimes
     peers: dict[str, Hello]
     connections: NodeConnections

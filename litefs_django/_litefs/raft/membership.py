@@ -9,6 +9,8 @@ A change adds or removes one node (../DESIGN.md, "Changing the members"):
 2. From then on, the leader accepts no request for the lease from a node that is being removed (`may_get_lease`).
 3. The leader commits a Barrier, so that the requests which it has accepted before are applied (`advance_change`).
 4. The leader stores the wanted list if that is still safe (`_finish_change`).
+
+A fixed primary is the only member. That list comes from the settings, and is never stored or changed.
 """
 
 from __future__ import annotations
@@ -38,11 +40,13 @@ class Membership:
         self._member = member
         self._raft = raft
         self._file = file
+        self._fixed_list = MemberList(names=(member.fixed_primary,)) if member.fixed_primary else None
         self._permission = VotePermission(
             member.times,
             member.nodes - {member.name},
             has_vote_record=file.record.has_vote_record,
             is_bootstrap=is_bootstrap,
+            is_fixed=self._fixed_list is not None,
             started=steady_time(),
         )
         self._logged_status: VoteStatus | None = None
@@ -55,6 +59,10 @@ class Membership:
     # Thread-safe.
 
     @property
+    def member_list(self) -> MemberList:
+        return self._fixed_list or self._file.record.member_list
+
+    @property
     def is_voting(self) -> bool:
         return self._permission.is_admitted
 
@@ -65,7 +73,7 @@ class Membership:
     @property
     def awaits_permission(self) -> bool:
         """True while the readiness check has to wait for this node's permission to vote."""
-        if self.is_voting or self._member.name not in self._member.member_list.names:
+        if self.is_voting or self._member.name not in self.member_list.names:
             return False
         # A lone member votes as soon as another one connects.
         return bool(self._member.peers) or self.vote_status().reason is not VoteReason.NOT_CONNECTED
@@ -75,7 +83,7 @@ class Membership:
         wanted = self.wanted_list
         if wanted is not None and name not in wanted.names:
             return False
-        return name in self._file.record.member_list.names
+        return name in self.member_list.names
 
     @property
     def is_list_stored(self) -> bool:
@@ -123,7 +131,7 @@ class Membership:
     def learn_from(self, name: str, hello: Hello) -> None:
         """Record the other node's term, and take its member list if that is newer."""
         self._permission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
-        if hello.member_list.order > self._member.member_list.order:
+        if self._fixed_list is None and hello.member_list.order > self.member_list.order:
             # The votes for this node were based on the old list.
             self._raft.stop_leading()
             self._store_list(hello.member_list)
@@ -135,7 +143,9 @@ class Membership:
 
     def advance_change(self) -> None:
         """Do the leader's next part of a change, if there is one."""
-        current = self._member.member_list
+        if self._fixed_list is not None:
+            return
+        current = self.member_list
         wanted = self.wanted_list
         if current.term < self._raft.term:
             # With this leader's term, the list wins over those that former leaders may have left on other nodes.
@@ -161,14 +171,14 @@ class Membership:
         if lease is not None and lease.node not in wanted.names:
             return False
         # One change at a time: then the majorities of any two lists in use have a member in common.
-        current = self._member.member_list
+        current = self.member_list
         is_next_list = wanted.order == (current.term, current.version + 1)
         return self._raft.is_leader and is_next_list and self.is_list_stored
 
     def _remove_lost_members(self) -> None:
         """Remove the members that are not in NODES, without a majority (DESIGN.md, "Lost members return")."""
         nodes = self._member.nodes
-        current = self._member.member_list
+        current = self._file.record.member_list
         lost = set(current.names) - nodes
         if not lost:
             return
@@ -183,7 +193,7 @@ class Membership:
         self._raft.transport.say_hello()
 
     def _use_list(self) -> None:
-        names = self._member.member_list.names
+        names = self.member_list.names
         # The list is empty until the first start of the cluster.
         if names:
             self._raft.set_members(names)
@@ -196,7 +206,7 @@ class Membership:
         """Return True if this node may vote and campaign. Prepare the Raft file before its first vote."""
         if not self._permission.try_to_admit(steady_time()):
             return False
-        if not self._member.member_list.names:
+        if not self.member_list.names:
             # At the first start of a cluster, all nodes have the same NODES (hello.disagreement).
             self._store_list(MemberList(names=tuple(sorted(self._member.nodes)), version=1))
         if not self._file.record.has_vote_record:

@@ -1,4 +1,4 @@
-"""Threads that read LiteFS's events (`GET /events`), and record them in PendingTransactions."""
+"""A thread that reads LiteFS's events (`GET /events`), and records them in PendingTransactions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from litefs_django._litefs.replication.pending_transactions import LiteFSRole, P
 from litefs_django._litefs.system.threads import Loop
 
 _RETRY = 0.5  # seconds
-_KEEPALIVE = 5  # seconds; LiteFS sends nothing without transactions
+_TIMEOUT = 5  # seconds to connect
 
 
 class OwnEvents:
@@ -72,42 +72,6 @@ class OwnEvents:
             return {}
 
 
-class PrimaryEvents:
-    """Records the primary's commits, which this node is about to receive. With Raft, the relay does that instead.
-
-    `find_primary` returns the URL of the primary's LiteFS; None on the primary, or if there is none.
-    """
-
-    def __init__(self, pending: PendingTransactions, find_primary: Callable[[], str | None]) -> None:
-        self._pending = pending
-        self._find_primary = find_primary
-        self._loop = Loop("primary-events", self._step, _RETRY)
-
-    def start(self) -> None:
-        self._loop.start()
-        self._loop.wake()
-
-    def _step(self) -> None:
-        with suppress(OSError):  # the primary does not respond; the next step connects again
-            url = self._find_primary()
-            if url is not None:
-                self._follow(url)
-
-    def _follow(self, url: str) -> None:
-        try:
-            # A primary that is dead, frozen or cut off does not send "primaryChange".
-            for event in litefs_events(url, should_stop=lambda: self._find_primary() != url):
-                match event["type"]:
-                    case "init":  # the first event
-                        self._pending.set_connected(True)
-                    case "tx":
-                        self._pending.add(event["db"], int(event["data"]["txID"], 16))
-                    case "primaryChange":
-                        return
-        finally:
-            self._pending.set_connected(False)
-
-
 def _role_in(data: Mapping[str, Any]) -> LiteFSRole:
     """Return the role that an event "init" or "primaryChange" reports. Its "hostname" is that of the primary."""
     if data.get("isPrimary"):
@@ -115,34 +79,15 @@ def _role_in(data: Mapping[str, Any]) -> LiteFSRole:
     return LiteFSRole.FOLLOWING if data.get("hostname") else LiteFSRole.BETWEEN_PRIMARIES
 
 
-def litefs_events(url: str, should_stop: Callable[[], bool] | None = None) -> Iterator[dict[str, Any]]:
-    """Yield the events of the LiteFS at `url` until it stops, or is silent and `should_stop` returns True.
-
-    Raise OSError if it does not respond.
-    """
+def litefs_events(url: str) -> Iterator[dict[str, Any]]:
+    """Yield the events of the LiteFS at `url` until it stops. Raise OSError if it does not respond."""
     address = urlsplit(url)
-    with socket.create_connection((address.hostname or "", address.port or 80), timeout=_KEEPALIVE) as connection:
-        connection.settimeout(None if should_stop is None else _RETRY)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE)
+    with socket.create_connection((address.hostname or "", address.port or 80), timeout=_TIMEOUT) as connection:
+        # LiteFS sends nothing without transactions.
+        connection.settimeout(None)
         connection.sendall(b"GET /events HTTP/1.0\r\n\r\n")
-        for line in _lines(connection, should_stop):
-            if line.startswith(b"{"):  # not a header
-                yield json.loads(line)
-
-
-def _lines(connection: socket.socket, should_stop: Callable[[], bool] | None) -> Iterator[bytes]:
-    """Yield the complete lines. A file from `makefile` would be unusable after a timeout."""
-    rest = b""
-    while True:
-        try:
-            received = connection.recv(65536)
-        except TimeoutError:
-            if should_stop is None or should_stop():
-                return
-            continue
-        if not received:
-            return
-        *lines, rest = (rest + received).split(b"\n")
-        yield from lines
+        with connection.makefile("rb") as lines:
+            for line in lines:
+                # Skip the headers, and a line that LiteFS has not finished.
+                if line.startswith(b"{") and line.endswith(b"\n"):
+                    yield json.loads(line)

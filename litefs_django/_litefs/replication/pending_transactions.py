@@ -25,13 +25,6 @@ _STEADY_NS = 800_000_000
 _PROMPT_NS = 100_000_000
 
 
-class Source(Enum):
-    """The part that reports the incoming transactions, with `set_connected` and `add`."""
-
-    RELAY = auto()  # with Raft: it sees each transaction in the stream
-    PRIMARY_EVENTS = auto()  # otherwise: they do not show the transactions with which a replica catches up
-
-
 class LiteFSRole(Enum):
     UNKNOWN = auto()  # before the first event
     PRIMARY = auto()
@@ -42,18 +35,17 @@ class LiteFSRole(Enum):
 class PendingTransactions:
     """The transactions that LiteFS has received but not applied.
 
-    Three threads report here. The `Source` calls `add` and `set_connected`, LockWatch calls `set_blocked`, and
+    Three threads report here. The relay calls `add` and `set_connected`, LockWatch calls `set_blocked`, and
     OwnEvents reports what LiteFS has done. Any thread may read.
 
     `publish` writes `waiting_since`. `on_change` is called after the role or the connection may have changed, and
     `on_wait` with each event during a wait. All three run in any thread.
     """
 
-    def __init__(self, publish: Callable[[int], None], source: Source) -> None:
+    def __init__(self, publish: Callable[[int], None]) -> None:
         self.on_change: Callable[[], None] = lambda: None
         self.on_wait: Callable[[], None] = lambda: None
         self._publish = publish
-        self._source = source
         # Only OwnEvents writes these. It also sets `role` from the event loop, which is one atomic assignment.
         self.role = LiteFSRole.UNKNOWN
         self.applied_count = 0
@@ -76,7 +68,7 @@ class PendingTransactions:
     def may_miss_wait(self) -> bool:
         """True if LiteFS may be waiting with a transaction that is not recorded here."""
         # LiteFS applies the rest of a lost stream before it notices the loss.
-        sees_all = self._source is Source.RELAY and self._is_connected and not self._uncertain
+        sees_all = self._is_connected and not self._uncertain
         return self.role is LiteFSRole.FOLLOWING and not sees_all and not self._waiting
 
     def set_connected(self, is_connected: bool) -> None:
@@ -151,7 +143,7 @@ class PendingTransactions:
 
     def _mark_uncertain(self, databases: set[str]) -> None:
         """Let LockWatch ask LiteFS: a TXID that seems applied may belong to a snapshot of another history."""
-        if databases and self._source is Source.RELAY:
+        if databases:
             self._uncertain |= databases
             self.on_change()
 

@@ -101,6 +101,5 @@ def _check_positions(data_path: Path, reports: list[NodeReport]) -> None:
                 raise SupervisorError(
                     f'LITEFS["DATA_PATH"]: database {name!r} {state} in {str(data_path)!r}, but at TXID '
                     f"{position.txid:x} on {report.name}. With this node as the primary, the newer transactions would "
-                    f'be lost. Restore the directory, or set LITEFS["PRIMARY"] to {report.name!r} on all nodes and '
-                    "start that node first."
+                    f'be lost. Restore the directory, or set LITEFS["PRIMARY"] to {report.name!r} on all nodes.'
                 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import sys
 from collections.abc import Sequence
@@ -17,28 +18,28 @@ from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.generate import LEASE_KEY, ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
+from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.install.requirements import missing_requirements
 from litefs_django._litefs.peers.applications import https_identity
+from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.control import ProgressCallback
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.start.application_files import create_application_files
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path, prepare_shared_directories
 from litefs_django._litefs.start.joining import check_joining, check_members, check_name
-from litefs_django._litefs.start.listening import check_litefs_port, check_relay_port, wait_for_address
+from litefs_django._litefs.start.listening import check_relay_port, wait_for_address
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
-from litefs_django._litefs.synchronous import received_file
 from litefs_django._litefs.system import loopback, unix_socket
 from litefs_django._litefs.system.paths import exists
 
 LITEFS_CONFIG = "litefs.yml"
 _REPLICA_CONFIG = "replica.yml"
 LEASE_CONFIG = "lease.json"
-_LEASE_OPTIONS = "lease-options.json"
 LEASE_SOCKET = "lease"
 BACKUP_CONFIG = "backup.json"
 SUPERVISOR_CONFIG = "node.json"
@@ -71,7 +72,6 @@ def prepare(
     directories = prepare_shared_directories(settings)
     wait_for_address(settings, report)
     check_joining(settings)
-    check_litefs_port(settings)
 
     litefs_url, lease = _prepare_litefs(settings, is_bootstrap=is_bootstrap)
     create_application_files(settings)
@@ -83,7 +83,6 @@ def prepare(
         config,
         mount_path=mount_path,
         urls={**config.urls, config.name: litefs_url},
-        consul=settings.consul,
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
         witnesses={node.name: node.relay_url for node in settings.cluster.nodes if node.is_witness},
         https_identity=https_identity(settings),
@@ -125,7 +124,7 @@ def prepare_witness(
     return _write(_basic_config(settings, lease, directory_locks))
 
 
-def _basic_config(settings: LiteFSSettings, lease: LeaseCommand | None, locks: tuple[int, ...]) -> SupervisorConfig:
+def _basic_config(settings: LiteFSSettings, lease: LeaseCommand, locks: tuple[int, ...]) -> SupervisorConfig:
     """Return the part that witnesses need, too."""
     peers = peers_from_settings(settings)
     return SupervisorConfig(
@@ -135,11 +134,16 @@ def _basic_config(settings: LiteFSSettings, lease: LeaseCommand | None, locks: t
         data_path=settings.data_path,
         run_path=settings.run_path,
         urls=peers.urls,
-        identity=peers.identity,
+        identity=_identity(settings),
         lease=lease,
         directory_locks=locks,
         settings=as_text(settings),
     )
+
+
+def _identity(settings: LiteFSSettings) -> Identity:
+    """Return this node's certificate. A single node needs no SECRET, since no other one has to accept it."""
+    return issue(settings.cluster.this_name, settings.secrets or (secrets.token_urlsafe(),))
 
 
 def _lock_directories(settings: LiteFSSettings) -> tuple[int, ...]:
@@ -157,19 +161,15 @@ def _write(config: SupervisorConfig) -> Path:
     return path
 
 
-def _prepare_litefs(settings: LiteFSSettings, *, is_bootstrap: bool) -> tuple[str, LeaseCommand | None]:
-    """Write LiteFS's configuration. Return the local URL of its API, and with Raft the lease process."""
-    if settings.has_lease_process:
-        generator = ConfigGenerator(settings, loopback.choose_address())
-        lease = _prepare_lease(settings, generator.local_url, is_bootstrap=is_bootstrap)
-    else:
-        generator = ConfigGenerator(settings)
-        lease = None
+def _prepare_litefs(settings: LiteFSSettings, *, is_bootstrap: bool) -> tuple[str, LeaseCommand]:
+    """Write LiteFS's configuration. Return the local URL of its API, and the lease process."""
+    address = loopback.choose_address()
+    url = f"http://{address}"
+    lease = _prepare_lease(settings, url, is_bootstrap=is_bootstrap)
+    generator = ConfigGenerator(settings, address)
     generator.write(settings.run_path / LITEFS_CONFIG)
     generator.write_for_replica(settings.run_path / _REPLICA_CONFIG)
-    if lease is None:
-        (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
-    return generator.local_url, lease
+    return url, lease
 
 
 def _mount_command(litefs: Path, config: Path) -> Command:
@@ -181,16 +181,16 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     cluster = settings.cluster
     this = cluster.this_node
     peers = peers_from_settings(settings)
-    assert peers.identity is not None
+    identity = _identity(settings)
     check_relay_port(settings)
-    check_name(cluster, peers.identity)
+    check_name(cluster, identity)
     if not is_bootstrap:
         check_members(cluster, peers, RaftFile(settings.data_path / RAFT_DIRECTORY))
     path = settings.run_path / LEASE_SOCKET
     listener = unix_socket.listen(path)
     addresses = {node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes}
     # This node listens on its own entry, which BIND_ADDRESS can change.
-    addresses[this.name] = f"{settings.relay_host}:{this.relay_port}"
+    addresses[this.name] = f"{settings.relay_host}:{settings.relay_port}"
     urls = dict(peers.urls)
     if litefs_url is not None:
         urls[this.name] = litefs_url
@@ -198,7 +198,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         name=this.name,
         nodes=addresses,
         urls=urls,
-        identity=peers.identity,
+        identity=identity,
         ttl=settings.lease_ttl,
         directory=settings.data_path / RAFT_DIRECTORY,
         data_path=settings.data_path,
@@ -207,13 +207,13 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         key=LEASE_KEY,
         litefs_url=litefs_url,
         run_path=settings.run_path,
+        fixed_primary=cluster.primary,
+        synchronous_mode=settings.synchronous_mode,
+        priority=0 if this.is_witness else this.priority,
+        application=this.url,
+        https_identity=https_identity(settings),
     ).write(settings.run_path / LEASE_CONFIG)
-    LeaseProcessOptions(
-        priority=0 if this.is_witness else this.priority, application=this.url, https_identity=https_identity(settings)
-    ).write(settings.run_path / _LEASE_OPTIONS)
-    program = (sys.executable, "-P", "-m", "litefs_django._litefs.election")
-    files = (str(settings.run_path / name) for name in (LEASE_CONFIG, _LEASE_OPTIONS))
-    command = (*program, *files, str(settings.synchronous_mode))
+    command = (sys.executable, "-P", "-m", "litefs_django._litefs.election", str(settings.run_path / LEASE_CONFIG))
     return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
 
 
@@ -233,7 +233,6 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
         data_path=settings.data_path,
         run_path=settings.run_path,
         litefs_url=litefs_url,
-        is_raft=settings.has_lease_process,
         others={name: config.urls[name] for name in successors},
         identity=config.identity,
     ).write(path)

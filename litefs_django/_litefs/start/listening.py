@@ -7,17 +7,10 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from pathlib import Path
 
-import psutil
-import yaml
-
-from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.system.threads import run_in_thread
 
 Address = IPv4Address | IPv6Address
@@ -41,34 +34,11 @@ _DNS_TIMEOUT = 3.0  # seconds
 _ADDRESS_INTERVAL = 0.5  # seconds between two attempts to use the address
 
 
-@dataclass(frozen=True, slots=True)
-class Listener:
-    """A process that listens on the port: this node's LiteFS if `is_ours`. `pid` is None if another user runs it."""
-
-    is_ours: bool
-    pid: int | None = None
-
-    def __str__(self) -> str:
-        process = f" ({self.pid}{_command(self.pid)})" if self.pid is not None else ""
-        if self.is_ours:
-            return f"the LiteFS of this node{process}"
-        if self.pid is None:
-            return "another process (or a LiteFS of this node that hangs; only root can see which)"
-        return f"another process{process}"
-
-
-def host_and_port(settings: LiteFSSettings) -> tuple[str, int]:
-    """Return the address on which this node's LiteFS listens. The host is "" for all interfaces."""
-    host, _, port = ConfigGenerator(settings).config["http"]["addr"].rpartition(":")
-    return host.strip("[]"), int(port)
-
-
-def bind_problem(host: str, port: int, *, is_relay: bool = False) -> OSError | None:
+def bind_problem(host: str, port: int) -> OSError | None:
     """Return the error of binding to the address; None if it is free."""
     try:
-        addresses = _resolve(host) if host else [ip_address("0.0.0.0")]
-        # The relay listens on the first address (Relay.start). LiteFS, like all Go programs, prefers IPv4.
-        address = addresses[0] if is_relay else min(addresses, key=lambda address: address.version)
+        # The relay listens on the first address (Relay.start).
+        address = _resolve(host)[0]
         family = socket.AF_INET if address.version == 4 else socket.AF_INET6
         with socket.socket(family) as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -86,13 +56,12 @@ def wait_for_address(settings: LiteFSSettings, report: Callable[[str], None]) ->
     """
     node = settings.cluster.this_node
     reported = ""
-    host = settings.relay_host if settings.has_relay else host_and_port(settings)[0]
-    fix = f'correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].'
-    if settings.has_relay and settings.bind_address:
-        fix = 'correct LITEFS["BIND_ADDRESS"].'
-    elif settings.has_relay:
+    host = settings.relay_host
+    fix = 'correct LITEFS["BIND_ADDRESS"].'
+    if not settings.bind_address:
+        fix = f'correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].'
         fix += """ Behind NAT, or in a container on a bridge network, set LITEFS["BIND_ADDRESS"] to '0.0.0.0'."""
-    while reason := _missing_address(host, bind_problem(host, port=0, is_relay=settings.has_relay)):
+    while reason := _missing_address(host, bind_problem(host, port=0)):
         if reason != reported:
             reported = reason
             report(f"Waiting: {reason}. If this is permanent, {fix}")
@@ -110,37 +79,9 @@ def _missing_address(host: str, problem: OSError | None) -> str:
     return ""
 
 
-def find_listener(settings: LiteFSSettings) -> Listener | None:
-    """Return the process on the port of this node's LiteFS; None if there is none."""
-    host, port = host_and_port(settings)
-    problem = bind_problem(host, port)
-    if problem is None or problem.errno != errno.EADDRINUSE:
-        return None
-    pid = _listening_process(port)
-    data_path = None if pid is None else _data_path(pid)
-    if data_path is not None:
-        return Listener(is_ours=data_path == settings.data_path, pid=pid)
-    try:
-        info = LiteFSClient(ConfigGenerator(settings).local_url).info()
-    except LiteFSApiError:
-        return Listener(is_ours=False, pid=pid)
-    return Listener(is_ours=Path(info.path) == settings.data_path, pid=pid)
-
-
-def check_litefs_port(settings: LiteFSSettings) -> None:
-    """Raise SupervisorError with the name of the process that uses LiteFS's port. LiteFS does not log it."""
-    listener = find_listener(settings)
-    if listener is not None:
-        host, port = host_and_port(settings)
-        raise SupervisorError(
-            f'LITEFS["NODES"]["{settings.cluster.this_name}"]: LiteFS cannot listen on {host or "all addresses"}, port '
-            f'{port}: {listener} listens there. Stop it, or set another "HTTP_PORT" for this node.'
-        )
-
-
 def check_relay_port(settings: LiteFSSettings) -> None:
     this = settings.cluster.this_node
-    if problem := bind_problem(settings.relay_host, this.relay_port, is_relay=True):
+    if problem := bind_problem(settings.relay_host, settings.relay_port):
         raise SupervisorError(
             f'LITEFS["NODES"]["{this.name}"]: cannot listen on {settings.relay_host}, port {this.relay_port} '
             f'({problem.strerror}). "ADDRESS" must be an address of this machine, and "RELAY_PORT" a free port.'
@@ -172,35 +113,3 @@ def _resolve(host: str) -> list[Address]:
         raise TimeoutError(errno.ETIMEDOUT, f"no answer from DNS within {_DNS_TIMEOUT:g} s") from None
     # An IPv6 address can end with its interface, like "%eth0".
     return [ip_address(str(address[0]).partition("%")[0]) for *_, address in answers]
-
-
-def _listening_process(port: int) -> int | None:
-    """Return the pid of the process that listens on this port; None if it runs as another user."""
-    for connection in psutil.net_connections("tcp"):
-        is_listener = connection.status == psutil.CONN_LISTEN and connection.laddr and connection.laddr.port == port
-        if is_listener and connection.pid is not None:
-            return connection.pid
-    return None
-
-
-def _command(pid: int) -> str:
-    """Return ", NAME" with the name of a process; "" if it has ended."""
-    try:
-        return f", {psutil.Process(pid).name()}"
-    except psutil.Error:
-        return ""
-
-
-def _data_path(pid: int) -> Path | None:
-    """Return `data.dir` from the configuration of a `litefs mount` process; None for other processes."""
-    try:
-        process = psutil.Process(pid)
-        argv = process.cmdline()
-        if "mount" not in argv or "-config" not in argv:
-            return None
-        # The path may be relative to the directory of the process.
-        config = Path(process.cwd(), argv[argv.index("-config") + 1])
-        return Path(yaml.safe_load(config.read_text("utf-8"))["data"]["dir"])
-    except (psutil.Error, OSError, ValueError, LookupError, TypeError, yaml.YAMLError):
-        # The process has ended, or is another program with such arguments.
-        return None

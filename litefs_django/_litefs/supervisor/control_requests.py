@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Mapping
 from concurrent.futures import wait
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any
 
@@ -74,12 +74,9 @@ class ControlRequests:
             "stop": partial(request_stop, self.config.name),
             "reload": lambda request, report: self.app.request_reload(),
             "commands": lambda request, report: self.primary_commands.are_running,
+            "members": self.litefs.lease.change_members,
+            "accept_data_loss": self._accept_data_loss,
         }
-        if self.litefs.lease is not None:
-            handlers |= {
-                "members": self.litefs.lease.change_members,
-                "accept_data_loss": self._accept_data_loss,
-            }
         if server := self.health.server:
             handlers["unreachable"] = lambda request, report: server.add_complaint()
         return handlers
@@ -135,8 +132,7 @@ class ControlRequests:
             backup_delays=self.backup.delays if self.backup else {},
             events=list(self.output.events),
         )
-        lease = self.litefs.lease
-        return status.as_json() | {"lease": lease.status_json() if lease else None}
+        return asdict(status) | {"lease": self.litefs.lease.status_json()}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         """Run a switchover, and log its steps. If an admin has chosen the node, it keeps the role afterwards."""
@@ -159,12 +155,11 @@ class ControlRequests:
         logger.info(result, extra=AS_EVENT)
         if request.get("migrates"):
             self.cycle.migrated_at = time.monotonic()
-        if not is_automatic and self.config.has_relay:
+        if not is_automatic:
             self._let_keep_role(name, report)
         return result
 
     def _accept_data_loss(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        assert self.litefs.lease is not None
         result = self.litefs.lease.accept_data_loss(request, report)
         self._let_keep_role(str(request["node"]), report)
         return result

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.databases.positions import Positions
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.identity import Identity
@@ -36,7 +35,7 @@ class SupervisorConfig(ConfigFile):
     """One node, checked and ready to start. Paths are absolute.
 
     `primary` is None if the primary is elected; `urls` and `identity` are those of Peers; `applications` are the base
-    URLs of the application servers by node, where they are known; `lease` is set with Raft, `consul` with Consul;
+    URLs of the application servers by node, where they are known;
     `directory_locks` are open descriptors; `settings` is for litefs_check (config/changed_settings.py). Witnesses run
     neither LiteFS nor commands.
     """
@@ -47,11 +46,10 @@ class SupervisorConfig(ConfigFile):
     data_path: Path
     run_path: Path
     urls: Mapping[str, str]
-    identity: Identity | None
-    lease: LeaseCommand | None
+    identity: Identity
+    lease: LeaseCommand
     directory_locks: tuple[int, ...]
     settings: Mapping[str, str]
-    consul: ConsulConfig | None = None
     applications: Mapping[str, str] = field(default_factory=dict)
     witnesses: Mapping[str, str] = field(default_factory=dict)  # the URLs of their relays
     https_identity: Identity | None = None  # for requests to `applications`
@@ -83,14 +81,9 @@ class SupervisorConfig(ConfigFile):
         return self.primary is None
 
     @property
-    def has_relay(self) -> bool:
-        """True if supervisors can ask each other. With Consul or a fixed primary, they cannot."""
-        return self.identity is not None
-
-    @property
     def litefs_address(self) -> str:
-        """Address and port of LiteFS's HTTP API, for the node file (Raft only)."""
-        return urlsplit(self.urls[self.name]).netloc if self.lease else "0.0.0.0:0"
+        """Address and port of LiteFS's HTTP API, for the node file."""
+        return urlsplit(self.urls[self.name]).netloc
 
     @property
     def peers(self) -> Peers:
@@ -110,8 +103,5 @@ class SupervisorConfig(ConfigFile):
 
     def set_inheritable(self, is_inheritable: bool) -> None:
         """Set whether new processes inherit the directory locks and the lease process's socket."""
-        descriptors = list(self.directory_locks)
-        if self.lease:
-            descriptors.append(self.lease.listener)
-        for descriptor in descriptors:
+        for descriptor in (*self.directory_locks, self.lease.listener):
             os.set_inheritable(descriptor, is_inheritable)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -34,7 +34,6 @@ class WitnessSupervisor:
     """Runs a witness. Use it in the main thread only."""
 
     def __init__(self, config: SupervisorConfig, output: Output) -> None:
-        assert config.lease is not None
         config.set_inheritable(False)
         self._config = config
         self._signals = SignalQueue()
@@ -104,7 +103,7 @@ class WitnessSupervisor:
         if not self._disk.problem:  # reading a disk that fails could hang
             data_path = self._config.data_path
             status = replace(status, free_space=free_space(data_path), wanted_space=wanted_space(data_path))
-        return status.as_json() | {"lease": self._lease.status_json()}
+        return asdict(status) | {"lease": self._lease.status_json()}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         primary = self._lease.find_holder()

@@ -86,8 +86,8 @@ class Confirmations:
         return [name for name in sorted(peers) if name in self.others and peers[name].priority != 0]
 
     def possible_standbys(self) -> list[str]:
-        """Return the `expected_nodes` that are members, because a standby must be able to take over."""
-        return [name for name in self.expected_nodes() if self.member.may_get_lease(name)]
+        """Return the `expected_nodes` that can be the next primary, as a standby must."""
+        return [name for name in self.expected_nodes() if self.member.may_succeed(name)]
 
     def needs_others(self) -> bool:
         """Return True unless this node may acknowledge writes alone, apart from "strict"."""

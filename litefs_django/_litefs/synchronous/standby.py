@@ -136,8 +136,7 @@ class Standby:
         known = confirmations.reports.pop(name, None)
         if message["id"]:
             positions = parse_positions(message["positions"])
-            # Format 6 does not send "is_slow".
-            confirmations.reports[name] = Report(message["id"], positions, monotonic(), message.get("is_slow", False))
+            confirmations.reports[name] = Report(message["id"], positions, monotonic(), message["is_slow"])
             confirmations.publish(positions)
         if self._is_waiting or known is None or known.id != message["id"]:
             self._changed.set()
@@ -271,7 +270,7 @@ class Standby:
         names = [
             name
             for name in reports.keys() & self.confirmations.others & willing
-            if reports[name].heard_at > now - self.confirmations.silence and member.may_get_lease(name)
+            if reports[name].heard_at > now - self.confirmations.silence and member.may_succeed(name)
         ]
 
         def rank(name: str) -> tuple[bool, int, float, int, str]:

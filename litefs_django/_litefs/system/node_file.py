@@ -9,18 +9,18 @@ replaces it with a new file. It has these words (shared_words.py):
     3  lease deadline      LiteFS may acknowledge writes until then; 0 without a lease
     4  lease heartbeat     time of the lease process's last heartbeat
     5  lease holder        `name_digest` of the node that holds the lease, or 0
-    6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start (Raft only), or 0
+    6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start, or 0
     7  stopping            1 from the beginning of a planned stop
     8  voting              1 once this node votes, or if it is alone or not a member; 2 is added while its role as the
-                           primary has to be confirmed (Raft only)
+                           primary has to be confirmed
     9  waiting since       time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown
-    10 history             number of the last grant whose history the databases share; 0 if unknown (Raft only)
+    10 history             number of the last grant whose history the databases share; 0 if unknown
     11 role changes        grows with each change of LiteFS's role; odd while it is the primary
     12 stalled             1 while this replica applies none of the primary's transactions
     13 no primary since    time since which this node has known of no primary, or 0
 
-Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
-LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
+Times are CLOCK_BOOTTIME in ns. The lease process writes words 3 to 5 and 8 to 10, and the deadline before LiteFS gets
+the lease.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ from functools import lru_cache, partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from litefs_django._litefs.errors import OTHER_SUPERVISOR
 from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 NAME = "node"
-FORMAT = 0x4C46_444A_0009_0000  # "LFDJ", version 9
+FORMAT = 0x4C46_444A_000A_0000  # "LFDJ", version 10
 HEARTBEAT = 0.25  # seconds between heartbeats
 LEASE_HEARTBEAT = 0.1  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing
@@ -92,21 +93,7 @@ def is_litefs_up(generation: int | None) -> bool:
     return generation is not None and generation % 2 == 0
 
 
-class _Writer:
-    """The words that the lease process writes with Raft, and the supervisor otherwise."""
-
-    _words: memoryview
-
-    def set_waiting_since(self, since: int) -> None:
-        """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
-        self._words[_WAITING] = since
-
-    def set_deadline(self, deadline: float) -> None:
-        """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
-        self._words[_DEADLINE] = int(deadline * 1e9)
-
-
-class NodeFileWriter(_Writer):
+class NodeFileWriter:
     """Create the node file, with LiteFS down, and write the supervisor's words.
 
     Generations start at the current time, so that each supervisor has its own. `litefs_address` is the IPv4
@@ -164,7 +151,7 @@ class NodeFileWriter(_Writer):
         return (boottime_ns() - self.lease_heartbeat) / 1e9
 
     def is_replaced(self, node: str) -> bool:
-        """Return True if another node holds the lease. Always False without Raft."""
+        """Return True if another node holds the lease."""
         return self._words[_HOLDER] not in (0, name_digest(node))
 
     def mark_mount_up(self) -> None:
@@ -190,7 +177,7 @@ class NodeFileWriter(_Writer):
 
     @property
     def has_holder(self) -> bool:
-        """True if any node holds the lease. Always False without Raft."""
+        """True if any node holds the lease."""
         return self._words[_HOLDER] != 0
 
     def set_has_primary(self, has_primary: bool) -> None:
@@ -210,15 +197,25 @@ class NodeFileWriter(_Writer):
         self.path.unlink(missing_ok=True)
 
 
-class NodeFileLeaseWriter(_Writer):
-    """Write the lease process's words. Raise OSError without a node file."""
+class NodeFileLeaseWriter:
+    """Write the lease process's words. Raise OSError without a node file of this version."""
 
     def __init__(self, run_path: Path) -> None:
         self._words = map_words(run_path / NAME, is_writable=True)
+        if self._words[_FORMAT] != FORMAT:
+            raise OSError(OTHER_SUPERVISOR)
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""
         return bool(self._words[_STOPPING])
+
+    def set_waiting_since(self, since: int) -> None:
+        """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
+        self._words[_WAITING] = since
+
+    def set_deadline(self, deadline: float) -> None:
+        """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
+        self._words[_DEADLINE] = int(deadline * 1e9)
 
     def set_holder(self, node: str | None) -> None:
         self._words[_HOLDER] = 0 if node is None else name_digest(node)
@@ -261,6 +258,16 @@ class NodeFile:
         except OSError as error:
             return isinstance(error, PermissionError)
         return False
+
+    @property
+    def has_other_format(self) -> bool:
+        """True if a running supervisor writes another format. A file that one has left does not count."""
+        try:
+            words = map_words(self.path, is_writable=False)
+            # A heartbeat in the future is from before the machine's last start.
+            return words[_FORMAT] != FORMAT and 0 <= boottime_ns() - words[_BEAT] < STALE_NS
+        except (OSError, ValueError, TypeError, IndexError):
+            return False
 
     def generation(self) -> int | None:
         """Return the mount generation, or None without a running supervisor."""
@@ -311,7 +318,7 @@ class NodeFile:
         return bool(self._read_current(_STOPPING))
 
     def is_voting(self) -> bool:
-        """Return False after a start until this node votes, or only lacks a connection to do so (Raft only)."""
+        """Return False after a start until this node votes, or only lacks a connection to do so."""
         return bool(self._read_current(_VOTING) & _IS_VOTING)
 
     def has_valid_lease(self) -> bool:
@@ -343,7 +350,7 @@ class NodeFile:
         return words[_HOLDER]
 
     def litefs_address(self) -> str | None:
-        """Return the address and port of LiteFS's HTTP API. None without Raft or without a running supervisor."""
+        """Return the address and port of LiteFS's HTTP API. None without a running supervisor."""
         address = self._read_current(_ADDRESS)
         if not address:
             return None

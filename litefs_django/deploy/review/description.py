@@ -87,7 +87,7 @@ def _online_settings() -> LiteFSSettings:
     names = {alias: settings.ONLINE_NAMES[alias] for alias in conf.databases()}  # type: ignore[misc]
     first_node = next(iter(online.get("NODES") or ()), "")
     litefs = parse_settings({**online, "NODE": first_node}, names)
-    if not litefs.enabled or not litefs.has_lease_process or not litefs.databases:
+    if not litefs.enabled or litefs.has_fixed_primary or not litefs.databases:
         raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
     return litefs
 

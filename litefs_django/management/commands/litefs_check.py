@@ -137,8 +137,7 @@ def _summary_if_ok(subject: str, settings: LiteFSSettings) -> str:
     if is_own_litefs(settings):
         return f"this node is {cluster.this_name!r}, on your own LiteFS" if subject == "settings" else ""
     if subject == "settings":
-        elected = {"consul": "elected through Consul", "raft": "elected by the nodes"}
-        lease = elected.get(settings.leader_election, repr(cluster.primary))
+        lease = repr(cluster.primary) if settings.has_fixed_primary else "elected by the nodes"
         return f"{_pluralize(len(cluster.nodes), 'node')}, this one is {cluster.this_name!r}; the primary is {lease}"
     if cluster.this_node.is_witness and subject in ("machine", "binary"):
         return ""

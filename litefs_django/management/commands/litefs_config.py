@@ -23,10 +23,9 @@ class Command(LiteFSCommand):
 
     def handle(self, *, output: Path | None, **options: object) -> None:
         settings = require_settings()
-        if is_own_litefs(settings) and settings.has_other_nodes:
+        if is_own_litefs(settings):
             raise CommandError(
-                'Without LITEFS["NODES"], this file would make each machine a primary. Keep your litefs.yml for a '
-                "LiteFS that you start yourself."
+                "This file works only under litefs_run. Keep your litefs.yml for a LiteFS that you start yourself."
             )
         generator = ConfigGenerator(settings)
         if output is None:

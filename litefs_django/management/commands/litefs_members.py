@@ -23,9 +23,10 @@ class Command(LiteFSCommand):
 
     def handle(self, *, add: str | None, remove: str | None, **options: object) -> None:
         settings = require_supervised_settings()
-        if not settings.has_lease_process:
+        if settings.has_fixed_primary:
             raise CommandError(
-                f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. litefs_members needs "raft".'
+                f"The primary is fixed, so {settings.cluster.primary} is the only member. "
+                'Add and remove its replicas in LITEFS["NODES"].'
             )
         if add or remove:
             result = ask(settings.run_path, "members", timeout=_TIMEOUT, add=add, remove=remove)

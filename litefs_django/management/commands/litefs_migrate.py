@@ -64,7 +64,7 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--promote",
             action="store_true",
-            help="With Raft, make this node the primary if the primary serves a release without these migrations.",
+            help="Make this node the primary if the primary serves a release without these migrations.",
         )
         parser.add_argument(
             "--timeout",
@@ -110,7 +110,7 @@ class Command(LiteFSCommand):
             return
         deadline = time.monotonic() + timeout
         for alias in aliases:
-            self._migrate_or_wait(alias, deadline, timeout, may_promote=promote and settings.has_relay)
+            self._migrate_or_wait(alias, deadline, timeout, may_promote=promote and not settings.has_fixed_primary)
 
     def _record(self, id: str, count: str) -> None:
         """Store how many operations of an interrupted migration are applied.

@@ -10,15 +10,13 @@ from django.core.management.base import CommandError, CommandParser
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_supervised_settings
 
 
 class Command(LiteFSCommand):
-    help = (
-        "Makes a node the primary without losing a write. With Raft run it on any node, with Consul on the current "
-        "primary."
-    )
+    help = "Makes a node the primary without losing a write. Run it on any node."
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("node", nargs="?", metavar="NODE", help='One of LITEFS["NODES"]. Default: this node.')
@@ -45,11 +43,8 @@ class Command(LiteFSCommand):
 
 def _check_loss(settings: LiteFSSettings, name: str, log: Callable[[str], None], *, interactive: bool) -> None:
     """Raise CommandError if the data that only other nodes have cannot be given up, or the user does not agree."""
-    if not settings.has_lease_process:
-        raise CommandError(
-            f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. --accept-data-loss is only for "raft", where '
-            "nodes without the newest data cannot become the primary."
-        )
+    if settings.cluster.primary not in (None, name):
+        raise CommandError(HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=settings.cluster.primary, name=name))
     from litefs_django._litefs.diagnosis.status import cluster_status  # only on Linux
 
     status = cluster_status(settings)

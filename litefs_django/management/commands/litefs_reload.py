@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.peers.control import ask
-from litefs_django.management.base import LiteFSCommand, refuse_old_supervisor, require_supervised_settings
+from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 
 _TIMEOUT = 10.0  # seconds
 
@@ -22,7 +22,6 @@ class Command(LiteFSCommand):
 
     def handle(self, **options: object) -> None:
         configured = require_supervised_settings()
-        refuse_old_supervisor(configured)
         try:
             _load_project()
         except Exception as error:

@@ -67,12 +67,12 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--bootstrap",
             action="store_true",
-            help="With Raft, start without the nodes that do not answer. Only if their disks are lost for good.",
+            help="Start without the nodes that do not answer. Only if their disks are lost for good.",
         )
         parser.add_argument(
             "--witness",
             action="store_true",
-            help="With Raft, only vote: no data and no CMD. LITEFS must declare this node a witness.",
+            help="Only vote: no data and no CMD. LITEFS must declare this node a witness.",
         )
         parser.add_argument("command", nargs="*", metavar="CMD", help="The application server and its arguments.")
 
@@ -109,7 +109,7 @@ class Command(LiteFSCommand):
 
         try:
             settings = conf.read()
-            self._check_role(settings, command, is_witness=witness, is_bootstrap=bootstrap)
+            self._check_role(settings, command, is_witness=witness)
             self._run_checks(settings)
             alert = _manage(options, "litefs_alerts", "--deliver")
             if witness:
@@ -160,9 +160,7 @@ class Command(LiteFSCommand):
         if errors:
             raise CommandError("\n".join(["The system checks have failed:", *errors]))
 
-    def _check_role(
-        self, settings: LiteFSSettings, command: list[str], *, is_witness: bool, is_bootstrap: bool
-    ) -> None:
+    def _check_role(self, settings: LiteFSSettings, command: list[str], *, is_witness: bool) -> None:
         """Raise CommandError if the options contradict this node's place in the settings."""
         if settings.cluster.primary_url is not None:
             raise CommandError(
@@ -179,11 +177,6 @@ class Command(LiteFSCommand):
             )
         if is_witness and command:
             raise CommandError("--witness runs no command.")
-        if is_bootstrap and not settings.has_lease_process:
-            raise CommandError(
-                f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}, and --bootstrap is only for "raft". '
-                "Start this node without that option."
-            )
 
     def _run_without_litefs(self, command: list[str], migration: tuple[str, ...]) -> NoReturn:
         """Replace this process by the command."""

@@ -12,10 +12,10 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.databases import free_pages
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.peers.peers import local_litefs_url
 from litefs_django._litefs.system.readers_file import LONG_READ
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
@@ -138,7 +138,7 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
     file = database.database_file
     lock = 1 + secrets.randbits(62)  # LiteFS accepts any id above 0
     name = file.path.name
-    litefs = LiteFSClient(ConfigGenerator(file.settings).local_url, _API_TIMEOUT)
+    litefs = LiteFSClient(local_litefs_url(file.settings), _API_TIMEOUT)
     position = file.mount.position(name)
     if position is None:
         raise CopyError(f"{file.path} was removed.")

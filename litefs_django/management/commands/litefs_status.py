@@ -20,7 +20,7 @@ from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.replication import unreplicated
 from litefs_django.db.command_output import format_size
-from litefs_django.management.base import LiteFSCommand, refuse_old_supervisor, require_settings
+from litefs_django.management.base import LiteFSCommand, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _MUCH_SPACE = 10_000_000  # unused bytes from which litefs_shrink is suggested
@@ -43,7 +43,6 @@ class Command(LiteFSCommand):
 
     def handle(self, *, format: str, watch: bool, dismiss: bool, **options: object) -> None:
         settings = require_settings()
-        refuse_old_supervisor(settings)
         self._is_own_litefs = is_own_litefs(settings)
         if dismiss:
             self._dismiss(settings.data_path)
@@ -87,7 +86,7 @@ class Command(LiteFSCommand):
         lines = list(_table([_HEAD, *(row for node in nodes for row in _rows(node, status.this))]))
         lines.append("")
         rows = list(_lease_rows(status.lease, status.this)) if status.lease else []
-        if status.lease and status.lease.holder:
+        if status.primary and len(status.nodes) > 1:
             rows += _in_sync_row(nodes)
         rows += [*_standby_row(status), *_role_rows(status), *map(_backup_row, status.backups), *_space_rows(status)]
         if rows:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shlex
 
-from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.supervisor.watches.consul_lease import read_holder
+
+from litefs_django._litefs.config.settings import ConsulConfig
 from tests.support.applications import IDLE, python
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster

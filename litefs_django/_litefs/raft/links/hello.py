@@ -13,9 +13,8 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
-# The version of this release's messages, and the oldest version that it supports.
-VERSION = 2
-OLDEST_VERSION = 2
+# The wire version: of all messages between nodes. Nodes of different versions refuse each other.
+VERSION = 3
 # `Hello.grants` of a node that has not announced its positions yet.
 NOT_ANNOUNCED = -1
 
@@ -62,17 +61,19 @@ def without_times(message: Message) -> Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """A node's settings and state, which it sends to all others. Older releases may not send fields with a default."""
+    """A node's settings and state, which it sends to all others."""
 
     nodes: Sequence[str]  # the names in NODES
     member_list: MemberList
     ttl: float  # LEASE_TTL, in seconds
+    fixed_primary: str | None = None  # PRIMARY
     cluster_id: str
     term: int  # from the Raft file
     has_vote_record: bool  # False if that file may be lost
     is_voting: bool = True  # False until the node may vote and campaign
     positions: Txids | None = None  # of its databases, for the election; None if its LiteFS does not answer
     grants: int = NOT_ANNOUNCED  # State.grants when `positions` were read, which shows if they are outdated
+    initial_txids: Txids = field(default_factory=dict)  # of its databases, when its lease process started
     in_sync: InSync = NO_RECORD  # the newest record that it has stored
     # The positions ("TXID/checksum") of its databases, about once per second. None for a node that cannot become the
     # primary, or leaves that to another one (DataReports.declines_standby_role). They can be stale if its LiteFS is
@@ -93,7 +94,7 @@ class Hello:
     sent: float | None = field(default=None, compare=False)
     echoes: Mapping[str, float] = field(default_factory=dict, compare=False)
     version: int = VERSION
-    oldest_version: int = OLDEST_VERSION
+    oldest_version: int = VERSION  # nodes of the versions 1 and 2 refuse a hello only for this field
     type: str = field(default="hello", init=False)
 
     @classmethod
@@ -112,6 +113,9 @@ def disagreement(this: str, ours: Hello, other: str, theirs: Hello) -> str:
             f'LITEFS["LEASE_TTL"] is {theirs.ttl:g} s on {other}, but {ours.ttl:g} s on {this}. '
             "Set the same value on all nodes."
         )
+    if theirs.fixed_primary != ours.fixed_primary:
+        there, here = (repr(hello.fixed_primary) if hello.fixed_primary else "not set" for hello in (theirs, ours))
+        return f'LITEFS["PRIMARY"] is {there} on {other}, but {here} on {this}. Set the same value on all nodes.'
     if theirs.cluster_id and ours.cluster_id and theirs.cluster_id != ours.cluster_id:
         return (
             f"{other} belongs to the LiteFS cluster {theirs.cluster_id}, but {this} to {ours.cluster_id}. "

@@ -30,10 +30,9 @@ from typing import Any, Final, Protocol
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from litefs_django._litefs.errors import LeaseError
+from litefs_django._litefs.errors import UPGRADE_HINT, LeaseError
 from litefs_django._litefs.raft.links.connections import Message, NodeConnections
 from litefs_django._litefs.raft.links.hello import (
-    OLDEST_VERSION,
     VERSION,
     Hello,
     HelloTimes,
@@ -43,7 +42,6 @@ from litefs_django._litefs.raft.links.hello import (
 from litefs_django._litefs.raft.rules import state as states
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import field_values
-from litefs_django._litefs.too_old import UPGRADE_HINT
 
 logger = logging.getLogger(__name__)
 
@@ -124,7 +122,7 @@ class MemberCallbacks(Protocol):
     def hello(self) -> Hello: ...
     def on_hello(self, name: str, hello: Hello) -> None: ...
     def on_times(self, name: str, times: HelloTimes) -> None: ...
-    def on_too_old(self, name: str, hello: Hello) -> None: ...
+    def on_other_version(self, name: str, hello: Hello) -> None: ...
     def on_refused(self, hello: Hello) -> None: ...
     def on_disconnect(self, name: str) -> None: ...
 
@@ -287,9 +285,10 @@ class LeaseTransport(Transport):
         """Accept the node as a peer, or refuse it."""
         self._last_hellos[node] = self._hello_content(message)
         hello, problem = self._read_hello(node, message)
-        if hello is not None and not problem and message.get("version", 0) < OLDEST_VERSION:
-            problem = f"{node.id} runs a version of litefs_django that is too old for this one. {UPGRADE_HINT}"
-            self._owner.on_too_old(node.id, hello)
+        if message.get("version") != VERSION:
+            if hello is not None and not problem:
+                self._owner.on_other_version(node.id, hello)
+            problem = f"{node.id} runs a version of litefs_django that cannot work with this one. {UPGRADE_HINT}"
         self._record_problem(node, problem)
         if problem or hello is None:
             self._on_lost(node)
@@ -303,8 +302,6 @@ class LeaseTransport(Transport):
 
     def _read_hello(self, node: Node, message: Message) -> tuple[Hello | None, str]:
         """Return the hello if it is readable, and the reason to refuse its node, if any."""
-        if message.get("oldest_version", 0) > VERSION:
-            return None, f"{node.id} runs an incompatible version of litefs_django. Run the same version on all nodes."
         hello = None
         try:
             hello = Hello.read(message)

@@ -210,17 +210,23 @@ class InSync:
         return all(str(positions.get(name)) == final for name, final in self.final.items())
 
     def refusal(
-        self, node: str, connected: Collection[str] = (), hopeful: Collection[str] = (), received: Receipt | None = None
+        self,
+        node: str,
+        connected: Collection[str] = (),
+        hopeful: Collection[str] = (),
+        received: Receipt | None = None,
+        *,
+        is_fixed: bool = False,
     ) -> str:
         """Return why `allows` has returned False, and the fix.
 
         A `connected` node need not be started. The `hopeful` ones among them may have the newest data.
+        `is_fixed` is True if the node is the fixed primary.
         """
         others = [name for name in self.nodes if name != node]
         reason = self._describe_data(node, " or ".join(others), received)
         if hopeful:
-            names = " or ".join(sorted(hopeful))
-            return f"{reason}. Wait for {names} to take over. If that does not happen, see the log there"
+            return f"{reason}. {_leave_role_to(hopeful, is_fixed=is_fixed)}"
         if not others:
             return f"{reason}. Restore the disk, or run {_data_loss_command(node)}"
         absent = [name for name in others if name not in connected]
@@ -254,6 +260,18 @@ def refusal_without_record(lost: Sequence[str]) -> str:
         f"{names} may have newer data, but cannot be reached or has a new disk. Start {names} with the old disk. If it "
         f"is lost for good, run {_data_loss_command('NODE')}"
     )
+
+
+def refusal_beside_newer(ahead: Collection[str], *, is_fixed: bool) -> str:
+    """Return why a node cannot become the first primary of nodes that have data."""
+    return f"it lacks transactions of {' and '.join(sorted(ahead))}. {_leave_role_to(ahead, is_fixed=is_fixed)}"
+
+
+def _leave_role_to(others: Collection[str], *, is_fixed: bool) -> str:
+    names = " or ".join(sorted(others))
+    if is_fixed:
+        return f'Stop all nodes, and set LITEFS["PRIMARY"] to {names}'
+    return f"Wait for {names} to take over. If that does not happen, see the log there"
 
 
 def _data_loss_command(node: str) -> str:

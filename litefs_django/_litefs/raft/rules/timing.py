@@ -20,7 +20,7 @@ RETRY = 0.1
 STALL_TIMEOUT = 1.0
 # Seconds that StallDetector counts between two calls, at most.
 MAX_STALL_STEP = 0.3
-# Seconds that a node started with --bootstrap waits for members that have data.
+# Seconds that a node waits for others that have data: with --bootstrap, or as the fixed primary.
 BOOTSTRAP_DELAY = 3.0
 # Seconds after which a node that cannot vote recommends --bootstrap.
 MEMBERS_LOST_AFTER = 30.0
@@ -170,12 +170,20 @@ class VotePermission:
     "Starting" for one without.
 
     `peers` are the names of the other nodes, `has_vote_record` is True if the Raft file has this node's last vote,
-    `started` is the time of the start. With `is_bootstrap` nodes that do not answer count as empty. The caller updates
-    `is_member` and `is_only_member` when the member list changes.
+    `started` is the time of the start. With `is_bootstrap` nodes that do not answer count as empty. With `is_fixed`,
+    the fixed primary is the only member. The caller updates `is_member` and `is_only_member` when the member list
+    changes.
     """
 
     def __init__(
-        self, times: LeaseTimes, peers: Collection[str], *, has_vote_record: bool, is_bootstrap: bool, started: float
+        self,
+        times: LeaseTimes,
+        peers: Collection[str],
+        *,
+        has_vote_record: bool,
+        is_bootstrap: bool,
+        started: float,
+        is_fixed: bool = False,
     ) -> None:
         self.is_admitted = False
         self.is_member = True
@@ -187,6 +195,7 @@ class VotePermission:
         self._heard: set[str] = set()  # the peers that have sent a hello
         self._empty: set[str] = set()  # those of them that had never voted
         self._is_bootstrap = is_bootstrap
+        self._is_fixed = is_fixed
         self._has_caught_up = False
         self._members_lost_at = started + MEMBERS_LOST_AFTER
         self._bootstrap_at = started + BOOTSTRAP_DELAY
@@ -218,6 +227,9 @@ class VotePermission:
         return self.is_admitted
 
     def _decide(self, now: float) -> bool:
+        if self._is_fixed:
+            # Only the replicas' hellos can show that this node has old data.
+            return self._heard >= self._peers or now >= self._bootstrap_at
         if self.is_only_member and self.has_vote_record:
             # No other node can hold a lease that this one has forgotten.
             return True
@@ -238,6 +250,10 @@ class VotePermission:
         if self.has_met_fork:
             text = "This node does not vote until it restarts: another node has changed the members with --bootstrap."
             return VoteStatus(VoteReason.FORKED, text)
+        if self._is_fixed and not self.is_member:
+            return VoteStatus(VoteReason.NOT_A_MEMBER, 'Only LITEFS["PRIMARY"] votes.')
+        if self._is_fixed:
+            return VoteStatus(VoteReason.JUST_STARTED, "This node has just started, and waits for its replicas.")
         if not self.is_member:
             text = "This node is not a member, so it does not vote. To add it, run: manage.py litefs_members --add NODE"
             return VoteStatus(VoteReason.NOT_A_MEMBER, text)

@@ -24,9 +24,6 @@ from litefs_django._litefs.system.waiting import wait_for
 
 logger = logging.getLogger(__name__)
 
-# A Consul that hangs delays the handoff by up to the TTL of LiteFS's session (10 s). Commits stay blocked until then.
-WITH_CONSUL = SwitchoverTimeouts(leave=16.0)
-
 # Seconds.
 _ANSWER_TIMEOUT = 1.0
 _SURVEY_TIMEOUT = 2.0
@@ -59,7 +56,7 @@ class SwitchoverCoordinator:
         """Make node `name` the primary. Return a message, or raise SupervisorError.
 
         Wait up to `catch_up` seconds for a node that lags. If another node is the primary, forward the request to its
-        supervisor (Raft only).
+        supervisor.
 
         `is_automatic` is for litefs_migrate only: it waives the checks of the node's server and clock, because a node
         migrates before its server starts. The request's key `migrates` cannot do that, because it is not forwarded.
@@ -77,7 +74,7 @@ class SwitchoverCoordinator:
         if primary is None:
             raise SupervisorError("There is no primary now. litefs_status shows the reason.")
         if primary != this:
-            if not self._config.has_relay or is_forwarded:
+            if is_forwarded:
                 raise SupervisorError(f'{this} is not the primary. Run "manage.py litefs_promote {name}" on {primary}.')
             return ask_primary(self._config.peers, primary, name, report, catch_up, is_automatic=is_automatic)
         if self.is_stopping:
@@ -104,8 +101,6 @@ class SwitchoverCoordinator:
 
     def _finds_damage(self, name: str, report: Callable[[str], None]) -> bool:
         """Let the node check its databases: as the primary, it could replicate their damage."""
-        if not self._config.has_relay:
-            return False
         try:
             return bool(ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT))
         except SupervisorError:
@@ -114,8 +109,6 @@ class SwitchoverCoordinator:
 
     def announce(self, names: Iterable[str], defect: str) -> None:
         """Tell these nodes why this one leaves its role (history.py). Returns at once, and ignores errors."""
-        if not self._config.has_relay:
-            return
         ask = partial(ask_node, self._config.peers, timeout=_REQUEST_TIMEOUT, node=self._config.name, defect=defect)
         for name in names:
             run_in_thread(partial(ask, name, "leaving"))
@@ -132,8 +125,7 @@ class SwitchoverCoordinator:
         """
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
-        timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
-        timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
+        timeouts = SwitchoverTimeouts(catch_up=catch_up).at_distance(self._distance(name))
         if defect:
             # The views of a server that hangs will not finish.
             writes = 0.0 if defect & Defect.SERVER_FAILS else _WRITES_WITH_DEFECT
@@ -222,7 +214,7 @@ class SwitchoverCoordinator:
     def ask_members(
         self, limit: float = _SURVEY_TIMEOUT, started_after: float | None = None
     ) -> tuple[Defect, dict[str, Defect]]:
-        """Return `Survey.ask` for the connected members (without Raft: all), in `limit` s plus their distance."""
+        """Return `Survey.ask` for the connected members, in `limit` s plus their distance."""
         names = self._config.others
         timeout = min(limit, _SURVEY_TIMEOUT)
         if status := self._litefs.lease_status():

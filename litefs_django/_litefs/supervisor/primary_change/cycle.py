@@ -171,9 +171,6 @@ class Cycle(Watch):
     @property
     def _uncertain(self) -> Defect:
         """The defects that a successor may have, although it seems fit."""
-        if not self._config.has_relay:
-            # With Consul, this node cannot ask the other supervisors, so a successor may have any defect.
-            return ~Defect.NONE
         # Load moves with the role. But a server that has not answered since the last handover is not just busy.
         since = self._health.server.failing_since if self._health.server else None
         return Defect.NONE if since and since < self._pause.began else Defect.SERVER_FAILS

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 from litefs_django._litefs.health.supervisor_status import UnplannedChange
-from litefs_django._litefs.supervisor.primary_change.decision import REASONS, Defect
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 
 _KEPT = 5  # unplanned changes
 _DELAY = 1.0  # seconds after a change until LiteFS's log and the previous primary's notice have arrived
-_PROBE_DELAY = 5.0  # seconds until this node, too, has found that the previous primary's server fails
 _NOTICE_TIME = 45.0  # seconds for which a notice or a handoff can explain a change
 
 
@@ -29,17 +26,14 @@ class PrimaryHistory:
     """Counts `changes` of the primary, and `seconds_without` one. Keeps the unplanned changes to this node.
 
     A change to this node is judged only after a delay, because the evidence for it can arrive later than the role.
-    Without Raft there are no notices, so the caller passes `failing_servers` instead.
 
     The main thread calls `update`. Other threads only read, or add a notice.
     """
 
-    def __init__(self, this_name: str, failing_servers: Callable[[], Collection[str]] | None = None) -> None:
+    def __init__(self, this_name: str) -> None:
         self.changes = 0
         self.seconds_without = 0.0
         self._this_name = this_name
-        self._failing_servers = failing_servers
-        self._delay = _PROBE_DELAY if failing_servers else _DELAY
         now = time.monotonic()
         self._updated_at = now
         self._primary: str | None = None  # the last known one
@@ -68,7 +62,7 @@ class PrimaryHistory:
         self._updated_at = now
         new_primary = self._find_new_primary(report)
         # A further change ends the delay, because it replaces `_changed_at`.
-        if self._predecessor and (new_primary is not None or now > self._changed_at + self._delay):
+        if self._predecessor and (new_primary is not None or now > self._changed_at + _DELAY):
             is_handoff = handoff_at > max(self._used_handoff, now - _NOTICE_TIME)
             self._judge_change(self._predecessor, is_handoff=is_handoff)
             self._predecessor = None
@@ -106,8 +100,6 @@ class PrimaryHistory:
         if notice is not None and notice.received_at <= self._changed_at - _NOTICE_TIME:
             notice = None
         defect = notice.defect if notice else ""
-        if is_handoff and self._failing_servers and previous in self._failing_servers():
-            defect = REASONS[Defect.SERVER_FAILS]
         is_failover = notice is None and not is_handoff
         if defect or is_failover:
             change = UnplannedChange(id=secrets.token_hex(8), age=0.0, previous=previous, reason=defect)

@@ -79,8 +79,6 @@ class Survey:
         clocks = {}  # as in `_clocks`; the threads of `ask_supervisor` add one key each
 
         def ask_supervisor(name: str) -> SupervisorStatus:
-            if not config.has_relay:
-                return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)
             status = ask_status(relays, name, timeout)
             if status.time:
                 clocks[name] = status.time - time.monotonic()
@@ -113,8 +111,7 @@ class Survey:
         started_at = time.monotonic() - (status.uptime or 0.0)
         if after is not None and started_at < after:
             return False
-        # Without Raft, the status does not show the application.
-        return bool(status.application) or not self.config.has_relay
+        return bool(status.application)
 
     def _confirm_own_defects(self, others: Collection[SupervisorStatus], wrong_clocks: Collection[str]) -> Defect:
         """Return `own_defects`, and the `suspected` ones that the other nodes confirm."""

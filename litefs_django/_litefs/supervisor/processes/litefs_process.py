@@ -16,7 +16,7 @@ import re
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.raft.lease_status import LeaseStatus
@@ -64,7 +64,7 @@ class LiteFSProcess:
         node_file: NodeFileWriter,
         commit_locks: CommitLocks,
         wake: Callable[[], None],
-        lease: LeaseProcess | None,
+        lease: LeaseProcess,
     ) -> None:
         self._config = config
         self._children = children
@@ -110,8 +110,8 @@ class LiteFSProcess:
         return litefs.pid if litefs else None
 
     def lease_status(self) -> LeaseStatus | None:
-        """Ask the lease process, which may block. Return None without Raft, or if it does not answer."""
-        return self.lease.status() if self.lease else None
+        """Ask the lease process, which may block. Return None if it does not answer."""
+        return self.lease.status()
 
     def _raw_report(self) -> MountReport:
         """Return the state of the mount, also while it is not up for the application. Thread-safe."""
@@ -170,8 +170,7 @@ class LiteFSProcess:
 
     @property
     def _may_start(self) -> bool:
-        is_lease_returned = self.lease is None or self.lease.can_start_litefs
-        return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
+        return self.lease.can_start_litefs and self._backoff.may_start and time.monotonic() >= self._suspended_until
 
     def _check_first_start(self, returncode: int | None) -> None:
         """Raise SupervisorError after a failed first start, unless the reason is a damaged database.
@@ -267,17 +266,12 @@ class LiteFSProcess:
         self._observe(self._litefs)
 
     def _spawn(self, command: Command) -> ChildProcess:
-        """Start the process. With Raft, it finds the lease process where it expects Consul. Raise OSError."""
-        environment = {"PATH": self._config.search_path}
-        descriptors = []
-        with ExitStack() as stack:
-            if self._config.lease is not None:
-                address, directory = stack.enter_context(unix_socket.address_of(self._config.lease.path))
-                # Consul's client would use HTTP_PROXY for the socket, too.
-                environment |= {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
-                descriptors.append(directory)
+        """Start the process. It finds the lease process where it expects Consul. Raise OSError."""
+        with unix_socket.address_of(self._config.lease.path) as (address, directory):
+            # Consul's client would use HTTP_PROXY for the socket, too.
+            environment = {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
             return self._children.start(
-                "litefs", command, environment=environment, descriptors=descriptors, on_line=self._check_line
+                "litefs", command, environment=environment, descriptors=[directory], on_line=self._check_line
             )
 
     def _observe(self, litefs: ChildProcess) -> None:
@@ -329,8 +323,7 @@ class LiteFSProcess:
             self._abort_if_stuck(self._litefs)
             return None
         self._node_file.mark_mount_down()
-        if self.lease is not None:
-            self.lease.release_lease()
+        self.lease.release_lease()
         litefs = self._litefs
         self._litefs = None
         self._cleanup.record_exit()

@@ -180,13 +180,13 @@ class OnPrimaryCommands:
             self._lock.release()
 
     def _update_role(self, report: MountReport) -> None:
-        """Follow LiteFS's role. Without Raft, a LiteFS that is down keeps it until `_primary_until`."""
+        """Follow LiteFS's role."""
         if report.is_primary:
             self._primary_until = report.time + _ROLE_TIMEOUT
             # A report from before the end of a switchover may show a role that this node has handed over since.
             self._is_paused = report.time < self._resume_time
-        elif report.is_up or self._config.lease is not None or time.monotonic() >= self._primary_until:
-            # This node is a replica, or its LiteFS is down. With Raft, the lease is then returned at once.
+        else:
+            # This node is a replica, or its LiteFS is down. The lease is then returned at once.
             self._primary_until = 0.0
             self._remote = None
 
@@ -273,10 +273,9 @@ class _RemoteCommands:
             )
 
     def _may_run_on(self, name: str) -> bool:
-        if self._config.has_relay:
-            # If the node does not answer, the deadline decides.
-            with suppress(SupervisorError):
-                return bool(ask_node(self._config.peers, name, "commands", timeout=_ANSWER_TIMEOUT))
+        # If the node does not answer, the deadline decides.
+        with suppress(SupervisorError):
+            return bool(ask_node(self._config.peers, name, "commands", timeout=_ANSWER_TIMEOUT))
         return time.monotonic() < self._deadline
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import free_space, read_cluster_id
-from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
+from litefs_django._litefs.health.supervisor_status import ask_status
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -93,8 +93,7 @@ def _is_undamaged_primary(config: SupervisorConfig, name: str) -> bool:
     # LiteFS does not follow the primary of another cluster.
     if read_cluster_id(config.data_path) not in (None, "", info.cluster_id):
         return False
-    # Only the relay passes a request to another node's supervisor.
-    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else SupervisorStatus()
+    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT)
     return not status.error and not status.damaged
 
 

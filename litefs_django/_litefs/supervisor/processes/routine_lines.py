@@ -21,7 +21,6 @@ _ROUTINE = _any_of(
     r"no backup client configured, skipping",
     r"no proxy target set, skipping proxy",
     r"Using Consul to determine primary",
-    r"Using static primary: primary=.*",
     r"initializing consul: key=.*",
     r'using existing cluster id: "\w+"',
     r"LiteFS mounted to: .*",

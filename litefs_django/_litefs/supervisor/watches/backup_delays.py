@@ -61,14 +61,14 @@ class BackupDelayWatch(Watch):
             self._save()
 
     def _ask_primary(self) -> SupervisorStatus | None:
-        """Return the primary's status, an empty one if it cannot be asked, or None while there is no primary."""
+        """Return the primary's status, with an `error` if it does not answer, or None while there is no primary."""
         config = self._config
         mount = self._litefs.mount_report
         if mount.is_primary:
             return SupervisorStatus(role="primary", backup=read_json(config.run_path))
         if mount.primary is None or mount.primary not in config.others:
             return None
-        return ask_status(config.peers, mount.primary, _TIMEOUT) if config.has_relay else SupervisorStatus()
+        return ask_status(config.peers, mount.primary, _TIMEOUT)
 
     def _count(self, primary: SupervisorStatus, elapsed: float) -> dict[str, Delays]:
         statuses = parse(primary.backup or {})

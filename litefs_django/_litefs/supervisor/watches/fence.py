@@ -34,7 +34,7 @@ class Fence(Watch):
 
     Before the lease expires, it blocks commits, since LiteFS would lose one in flight when it becomes a replica. If
     LiteFS remains the primary, it sends SIGKILL. It also blocks commits while the lease process is down or
-    hangs: nothing is replicated then. Without a lease process, consul_lease.py writes the deadline.
+    hangs: nothing is replicated then.
 
     `ttl` is the lease's. `commit_locks` must not be shared.
 
@@ -50,7 +50,6 @@ class Fence(Watch):
         self._commit_locks = commit_locks
         self._node_file = node_file
         self._litefs = litefs
-        self._has_lease_process = litefs.lease is not None
         self._primary_without_lease_since: float | None = None
         self._enforced_deadline: int | None = None  # the last one for which LiteFS has stepped down or was killed
         self._holds_commit_locks = False
@@ -89,9 +88,9 @@ class Fence(Watch):
 
     def _problem(self, left: float) -> str:
         """Return the reason to block commits, `left` seconds before the deadline; "" if there is none."""
-        if self._has_lease_process and self._node_file.lease_heartbeat <= self._lease_process_ended:
+        if self._node_file.lease_heartbeat <= self._lease_process_ended:
             return "lease process ended"
-        if self._has_lease_process and self._node_file.lease_heartbeat_age > _HEARTBEAT_TIMEOUT:
+        if self._node_file.lease_heartbeat_age > _HEARTBEAT_TIMEOUT:
             return "lease process not responding"
         if not self._node_file.is_confirmed:
             return "disconnected from a majority of nodes"
@@ -99,7 +98,7 @@ class Fence(Watch):
 
     def _kill_primary_without_lease(self, *, is_expired: bool) -> None:
         """Kill a LiteFS that got its lease too late, for instance from a lease process that had been suspended."""
-        if not (self._has_lease_process and is_expired and self._litefs.mount_report.is_primary):
+        if not (is_expired and self._litefs.mount_report.is_primary):
             self._primary_without_lease_since = None
         elif self._primary_without_lease_since is None:
             self._primary_without_lease_since = time.monotonic()

@@ -28,7 +28,7 @@ _DEADLOCK_TIMEOUT = 5.0  # for the mount, and then again for the API
 
 
 class NodeHealth:
-    """Owns the watches of a node. `received` is None without Raft, and `server` if the node has no URL.
+    """Owns the watches of a node. `server` is None if the node has no URL.
 
     `write_fault` and `deadlocked_for` change only in `update`, so one decision sees one value of each.
     """
@@ -38,7 +38,7 @@ class NodeHealth:
         config: SupervisorConfig,
         litefs: LiteFSProcess,
         app: ApplicationProcess,
-        received: ReceivedFileWriter | None,
+        received: ReceivedFileWriter,
         node_file: NodeFileWriter,
     ) -> None:
         self._config = config
@@ -79,7 +79,7 @@ class NodeHealth:
     @property
     def standby_state(self) -> State:
         """The condition for acknowledging a commit, while this node is the primary."""
-        return State.WAITING if self._received is None else self._received.state
+        return self._received.state
 
     def problems(self) -> list[Problem]:
         """Return what is wrong with this node, each with its fix."""
@@ -113,7 +113,7 @@ class NodeHealth:
         """Return True if another node may take over. Blocks. Without SYNCHRONOUS_MODE, the state is always WAITING."""
         if not self._config.is_elected or self.standby_state is not State.WAITING:
             return False
-        if self._received is not None and self._received.grant:
+        if self._received.grant:
             return True
         peers = self._config.peers
         others = self._config.others

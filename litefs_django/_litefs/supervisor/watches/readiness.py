@@ -20,9 +20,7 @@ class ReadinessWatch(Watch):
     name = "readiness"
     interval = 0.2
 
-    def __init__(
-        self, config: SupervisorConfig, lease: LeaseProcess | None, app: ApplicationProcess | None = None
-    ) -> None:
+    def __init__(self, config: SupervisorConfig, lease: LeaseProcess, app: ApplicationProcess | None = None) -> None:
         self._config = config
         self._lease = lease
         self._app = app
@@ -44,10 +42,9 @@ class ReadinessWatch(Watch):
             self.stop()
 
     def _is_voting(self) -> bool:
-        if self._lease is None:
-            return True
         status = self._lease.status()
-        return status is not None and status.votes
+        never_votes = self._config.primary not in (None, self._config.name)
+        return status is not None and (status.votes or never_votes)
 
     def _is_serving(self) -> bool:
         if self._app is None:

@@ -131,7 +131,7 @@ class ServerProbe(Watch):
     def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
         """Count the failed check. If the node is the primary, complain to its supervisor."""
         self._update_fault(outcome, silent_for)
-        if self._config.has_relay and self._litefs.mount_report.primary == self._node:
+        if self._litefs.mount_report.primary == self._node:
             # The node may be down.
             with suppress(SupervisorError):
                 ask_node(self._config.peers, self._node, "unreachable", timeout=_COMPLAINT_TIMEOUT)

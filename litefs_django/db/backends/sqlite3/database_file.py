@@ -115,7 +115,7 @@ class DatabaseFile:
         """Return the role that the file's status shows.
 
         LiteFS shows its role in the file's mode (fuse/database_node.go). A LiteFS that was suspended can show an old
-        one when it resumes, so with Raft the lease must be valid, too.
+        one when it resumes, so the lease must be valid, too.
         """
         if status.st_dev != device:
             return Role.GONE
@@ -129,13 +129,13 @@ class DatabaseFile:
         return self.has_valid_lease() and self.node_file.is_confirmed() and self.mount.is_primary(self.path.name)
 
     def has_valid_lease(self) -> bool:
-        """False if this node's lease has expired. Only Raft's lease can be read; without Raft return True."""
-        return not self.settings.has_lease_process or self.node_file.has_valid_lease()
+        """False if this node's lease has expired. An unlisted node is alone, or has a lease that cannot be read."""
+        return not self.settings.cluster.is_listed or self.node_file.has_valid_lease()
 
     def received_file(self, generation: int | None) -> ReceivedFile:
         """Return what the standby has received, in this generation of the mount. Raise LiteFSUnavailable."""
         run_path = self.settings.run_path
-        if not self.settings.supports_standby:
+        if not self.settings.cluster.is_listed:
             return ReceivedFile(None)
         try:
             # The supervisor begins a new generation if it replaces the file.
@@ -174,9 +174,9 @@ class DatabaseFile:
             name = self.mount.primary_name()
         except MountError:
             name = None
-        # LiteFS names no primary while it is not connected. With a static lease there is only one candidate.
+        # LiteFS names no primary while it is not connected. A fixed one is known nevertheless.
         is_away = name is None and cluster.primary not in (None, cluster.this_name)
-        primary = self.settings.find_primary(cluster.primary if is_away else name)
+        primary = self.settings.cluster.find_primary(cluster.primary if is_away else name)
         if primary is None:
             where = f"The primary is {name!r}." if name else "No primary is known."
         else:

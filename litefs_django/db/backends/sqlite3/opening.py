@@ -16,11 +16,10 @@ from typing import Any
 from django.db.backends.sqlite3._functions import register as register_functions  # type: ignore[import-untyped]
 
 from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT, is_own_litefs
-from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.errors import OTHER_SUPERVISOR, MountError
 from litefs_django._litefs.system.interrupts import run_locked
 from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
-from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error
@@ -46,14 +45,14 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     SQLite itself may not create the file: where LiteFS is not mounted that would be a plain file.
 
     Raise LiteFSUnavailable if LiteFS does not run or the database has not been replicated to this node yet, and
-    OperationalError if this user has no access to the mount or RUN_PATH, or if litefs_run is too old.
+    OperationalError if this user has no access to the mount or RUN_PATH, or if litefs_run has another version.
     """
     generation = database_file.node_file.generation()
     if generation is None and database_file.node_file.is_forbidden:
         hint = RUN_PATH_HINT if is_own_litefs(database_file.settings) else ACCESS_HINT
         raise _as_forbidden_error(database_file.settings.run_path, hint)
-    if generation is None and is_supervisor_too_old(database_file.settings.run_path):
-        raise sqlite3.OperationalError(OLD_SUPERVISOR)
+    if generation is None and database_file.node_file.has_other_format:
+        raise sqlite3.OperationalError(OTHER_SUPERVISOR)
     if generation is not None and not is_litefs_up(generation):
         node = database_file.settings.cluster.this_name
         raise LiteFSUnavailable(f"LiteFS is down on node {node!r}; litefs_run is restarting it.")

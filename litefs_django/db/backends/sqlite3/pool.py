@@ -132,7 +132,7 @@ def _check_role(connection: GuardedConnection) -> None:
     key = (file.path, connection.is_writable)
     now = time.monotonic()
     is_recent = key in _role_seen_at and now < _role_seen_at[key] + _ROLE_INTERVAL
-    if is_recent and file.settings.has_lease_process and file.has_valid_lease() == connection.is_writable:
+    if is_recent and file.settings.cluster.is_listed and file.has_valid_lease() == connection.is_writable:
         connection.role.raise_if_stale()
     else:
         connection.role.check()

@@ -60,7 +60,7 @@ class RoleTracker:
     def __post_init__(self) -> None:
         self.node_file = self.database_file.node_file
         self.writes_file = self.database_file.writes_file(self.generation)
-        # With Raft, the number of the last grant whose history the databases share.
+        # The number of the last grant whose history the databases share.
         self._history = self.node_file.history()
         self.changes = ChangeDetector(self.connection, self.database_file)
         # The count is odd on the primary. If it disagrees, the supervisor has not counted the last change yet.
@@ -125,9 +125,8 @@ class RoleTracker:
         if self.generation not in (_UNUSABLE, self.node_file.generation()):
             # The connection belongs to an earlier mount.
             return False
-        # With Consul, `_has_left_role` has no history to compare, and without a supervisor not even a count.
-        is_unreported = self.generation is None or self.database_file.settings.leader_election == "consul"
-        if self.is_writable and is_unreported:
+        # Without a supervisor, nothing counts the changes of the role.
+        if self.is_writable and self.generation is None:
             self.refresh()
         if self.has_changed or self.node_file.role_changes() > self.role_changes:
             return True

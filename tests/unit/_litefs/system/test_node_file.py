@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from litefs_django._litefs.too_old import is_supervisor_too_old
 
 from litefs_django._litefs.system import node_file
 from litefs_django._litefs.system.node_file import (
@@ -24,7 +25,6 @@ from litefs_django._litefs.system.node_file import (
     is_litefs_up,
     name_digest,
 )
-from litefs_django._litefs.too_old import is_supervisor_too_old
 from tests.support.machine import ROOT
 
 

@@ -258,10 +258,10 @@ class LongReads:
 
     def _is_replication_blocked(self) -> bool:
         # Most processes never need these modules.
-        from litefs_django._litefs.config.generate import ConfigGenerator
         from litefs_django._litefs.peers.litefs_api import LiteFSClient
+        from litefs_django._litefs.peers.peers import local_litefs_url
 
         try:
-            return LiteFSClient(ConfigGenerator(self._settings).local_url).waits_for_readers()
+            return LiteFSClient(local_litefs_url(self._settings)).waits_for_readers()
         except LiteFSApiError:
             return False
