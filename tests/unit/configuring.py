@@ -18,6 +18,7 @@ ONE_NODE = {"NODE": "a", "NODES": {"a": {"ADDRESS": "10.0.0.1"}}}
 TWO_NODES: dict[str, Any] = {
     "NODE": "a",
     "PRIMARY": "a",
+    "SECRET": "x" * 32,
     "NODES": {"a": {"ADDRESS": "10.0.0.1"}, "b": {"ADDRESS": "10.0.0.2"}},
 }
 

@@ -27,6 +27,7 @@ LITEFS = {
         "node3": {"ADDRESS": "10.0.0.3", "URL": "http://10.0.0.3:8000"},
     },
     "PRIMARY": "node1",
+    "SECRET": "only for tests, and long enough to be accepted",
 }
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
