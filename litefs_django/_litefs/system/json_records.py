@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Self, TypeVar, get_args, get_origin, get_type_hints
+from types import NoneType
+from typing import Any, Self, TypeVar, get_args, get_type_hints
+
+import msgspec
 
 from litefs_django._litefs.system.atomic_file import write_atomically
 
@@ -18,12 +21,17 @@ _Reader = Callable[[Any], Any]
 def from_json(record: type[T], content: Mapping[str, Any], /, **given: Any) -> T:
     """Return the dataclass that parsed JSON contains. `given` replaces fields. Raise TypeError or ValueError.
 
-    Unknown keys are ignored, because other releases may send more. Paths, tuples, frozensets and nested dataclasses
-    follow the annotations; other values are not checked. A nested dataclass can check its JSON in a classmethod `read`.
+    Unknown keys are ignored, because other releases may send more. Each value must match its annotation. If a field is
+    a dataclass with a classmethod `read`, that method gets the field's JSON.
     """
     kind: type = record
-    found = {name: read(content[name]) for name, read in _readers(kind) if name in content and name not in given}
-    return record(**found, **given)
+    for name, read in _readers(kind):
+        if name in content and name not in given:
+            try:
+                given[name] = read(content[name])
+            except msgspec.ValidationError as error:
+                raise TypeError(f"{record.__name__}.{name}: {error}") from None
+    return record(**given)
 
 
 def field_values(record: Any) -> dict[str, Any]:
@@ -70,26 +78,15 @@ def _readers(record: type) -> list[tuple[str, _Reader]]:
 
 def _reader(hint: Any) -> _Reader:
     """Return a function that converts a JSON value to the type of this annotation."""
-    origin = get_origin(hint)
-    arguments = get_args(hint)
     if isinstance(hint, type) and is_dataclass(hint):
         return getattr(hint, "read", partial(from_json, hint))
-    if not arguments:
-        return Path if hint is Path else _unchanged
-    item_hint = arguments[1] if origin in (Mapping, dict) else arguments[0]
-    read = _reader(item_hint)
-    if origin in (tuple, frozenset):
-        return lambda value: origin(map(read, value))
-    return _unchanged if read is _unchanged else partial(_read_inside, origin, read)
+    match get_args(hint):
+        case (record, other) if is_dataclass(record) and other is NoneType:
+            read = _reader(record)
+            return lambda value: None if value is None else read(value)
+    return partial(msgspec.convert, type=hint, dec_hook=_from_text)
 
 
-def _read_inside(origin: object, read: _Reader, value: Any) -> Any:
-    if origin in (Mapping, dict):
-        return {key: read(item) for key, item in dict(value).items()}
-    if origin in (Sequence, list):
-        return list(map(read, value))
-    return None if value is None else read(value)  # X | None
-
-
-def _unchanged(value: Any) -> Any:
-    return value
+def _from_text(kind: type[T], text: Any) -> T:
+    """Return an object of a class that msgspec does not support, such as Path."""
+    return kind(text)  # type: ignore[call-arg]

@@ -91,7 +91,8 @@ def test_a_witness_leaves_a_tuple(before: str, after: str) -> None:
 
 def pack(directory: Path, changes: dict[str, str]) -> dict[str, str]:
     """Write a release to old.tar, and return its files."""
-    fields = dict.fromkeys(("id", "venv", "fingerprint", "domain", "check_path", "packages", "workers", "later"), "a")
+    fields: dict[str, Any] = dict.fromkeys(("id", "venv", "fingerprint", "domain", "check_path", "later"), "a")
+    fields |= {"packages": [], "workers": []}
     files = {
         "release.json": json.dumps(fields | {"nodes": ["web1", "web2", "web22"], "readers": ["web2"]}),
         "fingerprint": "a",
