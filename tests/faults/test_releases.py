@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-
 from litefs_django._litefs.too_old import OLD_SUPERVISOR, UPGRADE_HINT
+
 from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster

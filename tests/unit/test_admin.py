@@ -47,7 +47,7 @@ HEALTHY = ClusterStatus(this="node1", nodes=(PRIMARY, REPLICA), problems=(), eve
 def promoted(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Make the cluster elect its primary. Return the names of the nodes that the page promotes."""
     names: list[str] = []
-    litefs = {**settings.LITEFS, "LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "x"}}
+    litefs = {**settings.LITEFS, "LEADER_ELECTION": "raft"}
     del litefs["PRIMARY"]
     monkeypatch.setattr(settings, "LITEFS", litefs)
     conf.read.cache_clear()
@@ -195,7 +195,7 @@ def test_refused_promotion(admin_client: Client, promoted: list[str], monkeypatc
 
 def test_fixed_primary(admin_client: Client) -> None:
     text = admin_client.get(PROMOTE).text
-    assert "Stop litefs_run on node1.<br>" in text
+    assert "Stop litefs_run on all nodes, node1 first.<br>" in text
     assert "<form method" not in text
 
 

@@ -48,13 +48,21 @@ def test_valid_settings() -> None:
     assert check_forwarding(None) == []
 
 
+def test_an_own_litefs_needs_a_secret_to_forward(configure: Configure) -> None:
+    configure({"PRIMARY_URL": "http://primary:8000"})
+    assert ids([only_message()]) == ["E030"]
+    assert '["SECRET"]' in only_message().msg
+    with pytest.raises(ImproperlyConfigured, match="SECRET"):
+        LiteFSMiddleware(HttpResponse)
+
+
 @pytest.mark.parametrize(
     ("mode", "missing", "code"),
-    [("forward", "SECRET", "E030"), ("forward", "URL", "E031"), ("redirect", "PUBLIC_URL", "E031")],
+    [("forward", "URL", "E031"), ("redirect", "PUBLIC_URL", "E031")],
 )
 def test_setting_required_by_forwarding_mode(configure: Configure, mode: str, missing: str, code: str) -> None:
     litefs: dict[str, Any] = deepcopy(LITEFS) | {"FORWARDING": mode}
-    del (litefs if missing == "SECRET" else litefs["NODES"]["b"])[missing]
+    del litefs["NODES"]["b"][missing]
     configure(litefs)
     assert ids([only_message()]) == [code]
     assert f'["{missing}"]' in only_message().msg

@@ -2,119 +2,19 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import sys
-import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
-from django.core.checks import CheckMessage
 
 from litefs_django._litefs.config import directories
 from litefs_django._litefs.install import requirements
 from litefs_django._litefs.install.requirements import Requirement
-from litefs_django._litefs.start import listening
 from litefs_django.checks import machine
 from litefs_django.checks.machine import check_volume
 from tests.support.machine import free_ports
 from tests.unit.configuring import ONE_NODE, OURS, Configure, ids, run
-
-
-class TestExposure:
-    @pytest.mark.parametrize(
-        "address",
-        [
-            *("8.8.8.8", "172.32.0.1", "100.128.0.1", "192.169.0.1", "203.0.113.7", "2001:4860:4860::8888"),
-            "::ffff:8.8.8.8",
-        ],
-    )
-    def test_public_address(self, configure: Configure, address: str) -> None:
-        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address}}})
-        (message,) = machine.check_exposure(None)
-        assert ids([message]) == ["W003"]
-        assert "a public address (port 20202)" in message.msg
-
-    @pytest.mark.parametrize(
-        "address",
-        [
-            *("10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1", "127.0.0.1", "169.254.1.1", "100.64.0.1"),
-            *("100.127.255.255", "fd00::1", "fe80::1", "::1", "::ffff:10.0.0.1", "localhost"),
-            "no-such-host.invalid",
-        ],
-    )
-    def test_private_address(self, configure: Configure, address: str) -> None:
-        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address}}})
-        assert machine.check_exposure(None) == []
-
-    @pytest.mark.parametrize("host", ["", "0.0.0.0", "[::]"])
-    def test_every_interface(self, configure: Configure, host: str) -> None:
-        configure({**ONE_NODE, "LITEFS_YML": {"http": {"addr": f"{host}:20202"}}})
-        (message,) = machine.check_exposure(None)
-        assert "listens on every interface of this machine" in message.msg
-
-    def test_address_in_litefs_yml(self, configure: Configure) -> None:
-        """Behind NAT, ADDRESS belongs to another machine."""
-        nodes = {"a": {"ADDRESS": "8.8.8.8"}}
-        configure({"NODE": "a", "NODES": nodes, "LITEFS_YML": {"http": {"addr": "10.0.0.1:20202"}}})
-        assert machine.check_exposure(None) == []
-
-    def test_addresses_of_other_nodes_are_ignored(self, configure: Configure) -> None:
-        configure({"NODE": "a", "PRIMARY": "a", "NODES": {"a": {"ADDRESS": "10.0.0.1"}, "b": {"ADDRESS": "8.8.8.8"}}})
-        assert machine.check_exposure(None) == []
-
-    @pytest.mark.parametrize("answer", ["8.8.8.8", None], ids=["public", "none"])
-    def test_host_name(self, configure: Configure, monkeypatch: pytest.MonkeyPatch, answer: str | None) -> None:
-        """Replace the system's resolver: no name in tests resolves to a public address, or hangs."""
-        over = threading.Event()
-
-        def resolve(*args: Any, **kwargs: Any) -> list[Any]:
-            if answer is None:
-                over.wait(60)
-            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (answer or "8.8.8.8", 0))]
-
-        monkeypatch.setattr(socket, "getaddrinfo", resolve)
-        if answer is None:
-            monkeypatch.setattr(listening, "_DNS_TIMEOUT", 0.1)
-        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": "web1.example.com"}}})
-        assert ids(machine.check_exposure(None)) == ([] if answer is None else ["W003"])
-        over.set()
-
-
-class TestPort:
-    def check(self, configure: Configure, address: str, port: int, **litefs: Any) -> list[CheckMessage]:
-        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address, "HTTP_PORT": port}}, **litefs})
-        return machine.check_port(None)
-
-    @pytest.mark.parametrize("address", ["127.0.0.1", "localhost"])
-    def test_free_port(self, configure: Configure, address: str) -> None:
-        (port,) = free_ports(1)
-        for _ in range(2):
-            assert self.check(configure, address, port) == []
-        with socket.create_server(("127.0.0.1", port)):
-            pass  # The check has released the port.
-
-    def test_port_in_use(self, configure: Configure) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as other:
-            port = other.getsockname()[1]
-            (message,) = self.check(configure, "127.0.0.1", port)
-            assert ids([message]) == ["E019"]
-            assert f"port {port}: another process ({os.getpid()}, " in message.msg
-            # Every interface includes that one.
-            every = {"LITEFS_YML": {"http": {"addr": f":{port}"}}}
-            assert ids(self.check(configure, "127.0.0.1", port, **every)) == ["E019"]
-
-    def test_address_of_another_machine(self, configure: Configure) -> None:
-        (message,) = self.check(configure, "203.0.113.7", 20202)
-        assert ids([message]) == ["E019"]
-        assert "this machine has no such address" in message.msg
-        assert message.hint is not None
-        assert '{"http": {"addr": ":20202"}}' in message.hint
-
-    def test_unknown_host_name(self, configure: Configure) -> None:
-        (message,) = self.check(configure, "no-such-host.invalid", 20202)
-        assert ids([message]) == ["E019"]
 
 
 class TestDirectories:

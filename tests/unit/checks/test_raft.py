@@ -37,53 +37,53 @@ def raft(count: int, **this: Any) -> dict[str, Any]:
     return {"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, "FORWARDING": "replay"}
 
 
+ALERTS = {"ALERTS": {"URLS": ["json://127.0.0.1:1"]}}
+
+
 class TestExtra:
     """Missing packages are reported by name, without an ImportError."""
 
     @pytest.fixture(autouse=True)
     def _not_installed(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def find(name: str) -> object:
-            return None if name in ("pysyncobj", "cryptography") else object()
+            return None if name == "apprise" else object()
 
         monkeypatch.setattr(extras, "find_spec", find)
 
     def test_system_check(self, configure: Configure) -> None:
-        configure(raft(3))
+        configure(raft(3) | ALERTS)
         (message,) = run()
         assert ids([message]) == ["E050"]
-        assert message.msg == (
-            "LITEFS[\"LEADER_ELECTION\"]: 'raft' needs cryptography and pysyncobj, which are not installed here."
-        )
-        assert message.hint == 'Run: pip install "cryptography>=42" "pysyncobj==0.3.17"'
+        assert message.msg == """LITEFS["ALERTS"]: 'URLS' needs apprise, which is not installed here."""
+        assert str(message.hint).startswith('Run: pip install "apprise')
 
     @pytest.mark.parametrize(
         "command", [["litefs_run", "true"], ["litefs_status"], ["litefs_migrate", "--check"], ["litefs_config"]]
     )
     def test_commands(self, configure: Configure, command: list[str]) -> None:
-        configure(raft(3))
-        with pytest.raises(CommandError, match=r'pip install "cryptography\S+ "pysyncobj\S+"'):
+        configure(raft(3) | ALERTS)
+        with pytest.raises(CommandError, match='pip install "apprise'):
             call_command(*command)
 
-    @pytest.mark.parametrize("litefs", [{}, {"ENABLED": False, "LEADER_ELECTION": "raft"}])
-    def test_not_needed_without_raft(self, configure: Configure, litefs: dict[str, Any]) -> None:
+    @pytest.mark.parametrize("litefs", [raft(3), {"ENABLED": False, **ALERTS}])
+    def test_not_needed(self, configure: Configure, litefs: dict[str, Any]) -> None:
         configure(litefs)
         assert "E050" not in ids(run())
 
 
-@pytest.mark.parametrize(("missing", "fix"), [(("cryptography", "pysyncobj"), "cryptography>=42")])
-def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str, ...], fix: str) -> None:
+def test_missing_packages_cause_no_traceback(tmp_path: Path) -> None:
     (tmp_path / "project.py").write_text(
-        f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['litefs_django']\nLITEFS = {raft(3)!r}\n"
+        f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['litefs_django']\nLITEFS = {raft(3) | ALERTS!r}\n"
         f"DATABASES = {{'default': {OURS!r}}}\n"
     )
     code = (
         "import sys\n"
-        f"for name in {missing}: sys.modules[name] = None\n"
+        "sys.modules['apprise'] = None\n"
         "from django.core.management import execute_from_command_line\n"
         "execute_from_command_line(['manage.py', 'litefs_run', '--', 'true'])"
     )
     done = subprocess.run(
-        [sys.executable, "-P", "-c", code],  # the fork server has imported these packages, and refuses -P
+        [sys.executable, "-P", "-c", code],  # the fork server refuses -P
         env={"DJANGO_SETTINGS_MODULE": "project", "PYTHONPATH": f"{tmp_path}:{ROOT}"},
         capture_output=True,
         text=True,
@@ -91,7 +91,7 @@ def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str,
     )
     assert done.returncode == 1
     assert "Traceback" not in done.stderr
-    assert f'pip install "{fix}"' in done.stderr
+    assert 'pip install "apprise' in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_litefs_run_options_for_witness(configure: Configure) -> None:
     configure(raft(3, WITNESS=True))
     with pytest.raises(CommandError, match=r'a witness \("WITNESS": True\)\. Start it with: litefs_run --witness$'):
         call_command("litefs_run", "true")
-    finding = check_supervisor(conf.read(), LocalState(None, "none", None))
+    finding = check_supervisor(conf.read(), LocalState(None, "none"))
     assert finding.level == "warning"
     assert "mount" not in finding.message
     assert finding.hint == "Run: manage.py litefs_run --witness"
@@ -162,10 +162,17 @@ def test_litefs_run_options_for_witness(configure: Configure) -> None:
         call_command("litefs_run", "--witness")
 
 
-def test_bootstrap_without_raft(configure: Configure) -> None:
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        (["litefs_members", "--add", "b"], "a is the only member"),
+        (["litefs_promote", "b", "--accept-data-loss"], r"""Set LITEFS\["PRIMARY"\] to 'b'"""),
+    ],
+)
+def test_no_command_changes_a_fixed_primary(configure: Configure, command: list[str], message: str) -> None:
     configure(TWO_NODES)
-    with pytest.raises(CommandError, match=r"is 'static', and --bootstrap is only for .* without that option"):
-        call_command("litefs_run", "--bootstrap", "true")
+    with pytest.raises(CommandError, match=message):
+        call_command(*command)
 
 
 @pytest.mark.parametrize("arguments", [[], ["web1"]])
@@ -189,13 +196,13 @@ STATUS: dict[str, Any] = {
 @contextmanager
 def node(run_path: Path, status: Mapping[str, Any], *, listens: bool = True) -> Iterator[Any]:
     """Yield the settings of a node whose supervisor reports this status of its lease process. The others are down."""
-    http, relay, *others = free_ports(4)
+    relay, *others = free_ports(3)
     with ExitStack() as stack:
         server = ControlServer(run_path, {"status": lambda request, say: {"lease": status}})
         stack.enter_context(closing(server))
         if listens:
             stack.enter_context(socket.create_server(("127.0.0.1", relay)))
-        this = {"ADDRESS": "127.0.0.1", "HTTP_PORT": http, "RELAY_PORT": relay}
+        this = {"ADDRESS": "127.0.0.1", "RELAY_PORT": relay}
         litefs = raft(3, **this)
         for name, port in zip(("web2", "web3"), others, strict=True):
             litefs["NODES"][name] = {"ADDRESS": "127.0.0.1", "RELAY_PORT": port}
@@ -203,7 +210,7 @@ def node(run_path: Path, status: Mapping[str, Any], *, listens: bool = True) -> 
 
 
 def found(settings: Any, *, is_supervised: bool = True) -> list[tuple[str, str, str]]:
-    state = LocalState(2 if is_supervised else None, "none", None)
+    state = LocalState(2 if is_supervised else None, "none")
     findings = [
         each
         for each in check_health(gather_facts(settings), state)

@@ -14,33 +14,34 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.system.node_file import NodeFile, NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
-from tests.support.machine import SECRET
 
 
 def database_file(directory: Path, **litefs: Any) -> DatabaseFile:
-    settings = parse_settings({"NODE": "web1", "NODES": {"web1": {"ADDRESS": "127.0.0.1"}}, **litefs}, {})
+    settings = parse_settings({"NODE": "web1", **litefs}, {})
     return DatabaseFile("default", directory / "db", settings, LiteFSMount(directory), NodeFile(directory))
 
 
-RAFT = {"LEADER_ELECTION": "raft", "SECRET": SECRET}
+RAFT = {"NODES": {"web1": {"ADDRESS": "127.0.0.1"}}}
+FIXED = {**RAFT, "PRIMARY": "web1"}
 
 
-def test_with_raft_mode_bits_alone_do_not_make_a_primary(tmp_path: Path) -> None:
+@pytest.mark.parametrize("litefs", [RAFT, FIXED])
+def test_mode_bits_alone_do_not_make_a_listed_node_the_primary(tmp_path: Path, litefs: dict[str, Any]) -> None:
     file, device = tmp_path / "db", tmp_path.stat().st_dev
     file.touch(mode=0o644)
-    raft, static = database_file(tmp_path, **RAFT), database_file(tmp_path)
-    assert static.role(device) is Role.PRIMARY
-    assert raft.role(device) is Role.REPLICA, "no supervisor says until when"
+    listed, unlisted = database_file(tmp_path, **litefs), database_file(tmp_path)
+    assert unlisted.role(device) is Role.PRIMARY
+    assert listed.role(device) is Role.REPLICA, "no supervisor says until when"
     writer = NodeFileWriter(tmp_path)
-    raft = database_file(tmp_path, **RAFT)
+    listed = database_file(tmp_path, **litefs)
     lease, now = NodeFileLeaseWriter(tmp_path), boottime_ns() / 1e9
     lease.set_deadline(now + 60)
-    assert raft.role(device) is Role.PRIMARY
+    assert listed.role(device) is Role.PRIMARY
     lease.set_deadline(now - 0.001)
-    assert raft.role(device) is Role.REPLICA
+    assert listed.role(device) is Role.REPLICA
     lease.set_deadline(0)
-    assert raft.role(device) is Role.REPLICA
-    assert static.role(device) is Role.PRIMARY
+    assert listed.role(device) is Role.REPLICA
+    assert unlisted.role(device) is Role.PRIMARY
     writer.close()
 
 
@@ -64,10 +65,11 @@ def test_a_lease_alone_does_not_make_a_primary_either(tmp_path: Path, litefs: di
     writer.close()
 
 
-def test_the_state_of_the_standby_is_required_with_raft(tmp_path: Path) -> None:
+@pytest.mark.parametrize("litefs", [RAFT, FIXED])
+def test_a_listed_node_requires_the_state_of_the_standby(tmp_path: Path, litefs: dict[str, Any]) -> None:
     writer = NodeFileWriter(tmp_path)
     writer.mark_mount_up()
-    file = database_file(tmp_path, **RAFT, RUN_PATH=str(tmp_path))
+    file = database_file(tmp_path, **litefs, RUN_PATH=str(tmp_path))
     with pytest.raises(LiteFSUnavailable, match="Nothing was written"):
         file.received_file(file.node_file.generation())
     assert database_file(tmp_path).received_file(writer.generation).grant() == 0

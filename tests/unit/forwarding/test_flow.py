@@ -6,6 +6,7 @@ import errno
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
 from litefs_django import conf
+from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django.db import current_request
 from litefs_django.forwarding import log, receiving, signing, waiting
 from litefs_django.forwarding.blocking_steps import (
@@ -189,8 +191,10 @@ def test_body_that_a_restarted_view_has_read_is_forwarded() -> None:
     steps.close()
 
 
-def test_large_upload_to_the_primary_is_received_first() -> None:
+def test_large_upload_to_the_primary_is_received_first(settings: Any, tmp_path: Path) -> None:
     """With ATOMIC_REQUESTS, the view would keep the writer lock while a slow client sends the body."""
+    settings.LITEFS = {**settings.LITEFS, "RUN_PATH": tmp_path}
+    ReceivedFileWriter(tmp_path).begin(0)
     request = RequestFactory().generic("POST", "/", bytes(3_000_000))
     steps = handle(request, holds_thread=True)
     view = find_primary(steps, "web1")
@@ -243,12 +247,11 @@ def test_log_unreachable_nodes(settings: Any, caplog: pytest.LogCaptureFixture) 
     )
 
 
-def test_fixed_primary_is_tried_while_litefs_is_disconnected() -> None:
+def test_a_fixed_primary_without_the_lease_is_awaited() -> None:
     steps = begin()
     assert isinstance(next(steps), ReadMount)
-    sent = advance(steps)
-    assert isinstance(sent, Forward)
-    assert sent.outgoing.url == "http://web2:8000"
+    assert isinstance(advance(steps), Sleep)
+    assert forward(steps).outgoing.url == "http://web2:8000"
     steps.close()
 
 

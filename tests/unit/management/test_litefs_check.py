@@ -47,7 +47,7 @@ def test_litefs_is_not_in_use(configure: Configure, settings: Settings) -> None:
 def one_node(configure: Configure, tmp_path: Path, litefs_binary: Path) -> dict[str, Any]:
     litefs = {
         "NODE": "a",
-        "NODES": {"a": {"ADDRESS": "127.0.0.1", "HTTP_PORT": free_ports(1)[0]}},
+        "NODES": {"a": {"ADDRESS": "127.0.0.1", "RELAY_PORT": free_ports(1)[0]}},
         "BINARY": str(litefs_binary),
         **{key: str(tmp_path / key) for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH")},
     }
@@ -73,7 +73,12 @@ def test_one_node_that_has_never_run(one_node: dict[str, Any]) -> None:
         "supervisor": "warning",
         "disk": "ok",
     }
-    assert found[0]["message"] == "1 node, this one is 'a'; the primary is 'a'"
+    assert found[0]["message"] == "1 node, this one is 'a'; the primary is elected by the nodes"
+
+
+def test_a_fixed_primary_is_named(one_node: dict[str, Any], configure: Configure) -> None:
+    configure(one_node | {"PRIMARY": "a"}, default=OURS)
+    assert findings()[0]["message"] == "1 node, this one is 'a'; the primary is 'a'"
 
 
 def test_the_hint_for_debug(one_node: dict[str, Any], configure: Configure) -> None:
@@ -82,7 +87,7 @@ def test_the_hint_for_debug(one_node: dict[str, Any], configure: Configure) -> N
     (disabled,) = findings()
     exec(re.findall(r"set (\w+ = \w+)", disabled["hint"])[0], {}, site)
     configure(one_node | {"ENABLED": not site["DEBUG"]})
-    assert findings()[0]["message"] == "1 node, this one is 'a'; the primary is 'a'"
+    assert findings()[0]["message"] == "1 node, this one is 'a'; the primary is elected by the nodes"
 
 
 def test_on_another_system(one_node: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,8 +100,8 @@ def test_on_another_system(one_node: dict[str, Any], monkeypatch: pytest.MonkeyP
 
 
 def test_silenced_checks(one_node: dict[str, Any], configure: Configure) -> None:
-    nodes = {**one_node["NODES"], "b": {"ADDRESS": "127.0.0.1"}}
-    configure({**one_node, "NODES": nodes, "PRIMARY": "a"}, default=OURS)
+    nodes = {**one_node["NODES"], "b": {"ADDRESS": "127.0.0.1", "RELAY_PORT": free_ports(1)[0]}}
+    configure({**one_node, "NODES": nodes, "PRIMARY": "a", "SECRET": "x" * 32}, default=OURS)
     assert "litefs_django.W031" in [finding["id"] for finding in findings()]
     with override_settings(SILENCED_SYSTEM_CHECKS=["litefs_django.W031"]):
         assert "litefs_django.W031" not in [finding["id"] for finding in findings()]

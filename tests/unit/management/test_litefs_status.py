@@ -19,7 +19,7 @@ from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport
 from litefs_django.management.commands.litefs_status import _backup_row, _lease_rows, _standby_row
-from tests.support.machine import free_ports
+from tests.support.machine import SECRET, free_ports
 
 LEASE = Lease(
     holder=None,
@@ -37,9 +37,9 @@ TESTED = datetime(2026, 12, 24, 8, tzinfo=UTC)
 @contextmanager
 def stopped_cluster() -> Iterator[list[int]]:
     ports = free_ports(2)
-    nodes = {f"node{port}": {"ADDRESS": "127.0.0.1", "HTTP_PORT": port} for port in ports}
+    nodes = {f"node{port}": {"ADDRESS": "127.0.0.1", "RELAY_PORT": port} for port in ports}
     names = list(nodes)
-    with override_settings(LITEFS={"NODES": nodes, "NODE": names[0], "PRIMARY": names[1]}):
+    with override_settings(LITEFS={"NODES": nodes, "NODE": names[0], "PRIMARY": names[1], "SECRET": SECRET}):
         yield ports
 
 
@@ -116,14 +116,16 @@ def test_nobody_answers() -> None:
         code, printed = run()
     assert code == 1
     assert printed.count("\n  Fix (node-down): Check that node") == 2
-    assert [line for line in printed.splitlines() if not line.startswith("  Fix")] == [
+    *lines, last = [line for line in printed.splitlines() if not line.startswith("  Fix")]
+    assert last.startswith("- The lease is unknown: litefs_run is not running on this node")
+    assert lines == [
         "NODE              ROLE       CANDIDATE  LAG  DATABASE  POSITION",
         f"node{first:<5} (here)  no answer",
         f"node{second:<5}         no answer".rstrip(),
         "",
         "Not healthy:",
-        f"- node{first}: http://127.0.0.1:{first}/info did not answer: Connection refused.",
-        f"- node{second}: http://127.0.0.1:{second}/info did not answer: Connection refused.",
+        f"- node{first}: litefs_run is not running.",
+        f"- node{second}: https://127.0.0.1:{second}/info did not answer: Connection refused.",
         "- No node is primary.",
     ]
 
@@ -134,14 +136,19 @@ def test_as_json() -> None:
     status: dict[str, Any] = json.loads(printed)
     assert code == 1
     assert status["healthy"] is False
-    assert len(status["reasons"]) == 3
-    assert [problem["id"] for problem in status["problems"]][-2:] == ["node-down", "no-primary"]
+    assert len(status["reasons"]) == 4
+    assert [problem["id"] for problem in status["problems"]] == [
+        "node-down",
+        "node-down",
+        "no-primary",
+        "lease-unknown",
+    ]
     assert status["nodes"][0].pop("free_space") > 0
     assert status["nodes"][0] == {
         "name": f"node{first}",
         "here": True,
         "answers": False,
-        "error": f"http://127.0.0.1:{first}/info did not answer: Connection refused.",
+        "error": "litefs_run is not running.",
         "role": None,
         "primary": None,
         "candidate": None,

@@ -36,7 +36,7 @@ class Simulation:
     def __init__(self) -> None:
         self.nodes = {name: Node(name) for name in NAMES}  # those that run
         self.primary = "b"
-        self.has_raft = True
+        self.is_fixed = False
         self.status: dict[str, dict[str, Any]] = {name: {} for name in NAMES}
         self.cut: list[set[str]] = []
         self.failing: set[tuple[str, str]] = set()  # nodes and channels
@@ -76,8 +76,9 @@ class Simulation:
         reports = {each: NodeReport(name=each, error="no answer", is_down=True) for each in NAMES}
         reports |= {each: replace(PRIMARY if each == self.primary else replica, name=each) for each in statuses}
         settings, supervisors = node.settings, dict.fromkeys(NAMES, SupervisorStatus(error="no answer")) | statuses
-        if not self.has_raft:
-            settings, supervisors = replace(settings, leader_election="consul"), {name: statuses[name]}
+        if self.is_fixed:
+            cluster = replace(settings.cluster, primary=self.primary)
+            settings = replace(settings, leader_election="static", cluster=cluster)
         view = make_view(Facts(settings, list(reports.values()), supervisors))
         node.tracker.update(view, node.now)
         for channel, message in node.dispatcher.take_messages(view, node.now).items():

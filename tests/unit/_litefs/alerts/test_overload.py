@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.overload import Overload
+from litefs_django._litefs.system.json_records import from_json
 from tests.unit._litefs.alerts.simulation import Simulation
 
 OVERLOADED, OVER = "The site is overloaded", "Resolved: the site is no longer overloaded"
@@ -60,8 +62,8 @@ def test_the_subject_also_names_a_dead_node() -> None:
 
 def test_overload_is_no_fault_of_the_node() -> None:
     status = SupervisorStatus(overload=Overload(50, {"home": 1.0}, {"pay": 1}))
-    content = json.loads(json.dumps(status.as_json()))
+    content = json.loads(json.dumps(asdict(status)))
     assert content["problems"] == []
-    assert SupervisorStatus.read(content).overload == status.overload
+    assert from_json(SupervisorStatus, content).overload == status.overload
     del content["overload"]
-    assert SupervisorStatus.read(content).overload == Overload()
+    assert from_json(SupervisorStatus, content).overload == Overload()

@@ -19,10 +19,10 @@ def site() -> Simulation:
     return Simulation()
 
 
-@pytest.mark.parametrize("has_raft", [True, False])
+@pytest.mark.parametrize("is_fixed", [False, True])
 @pytest.mark.parametrize("name", "ac")
-def test_dead_machine(site: Simulation, name: str, has_raft: bool) -> None:
-    site.has_raft = has_raft
+def test_dead_machine(site: Simulation, name: str, is_fixed: bool) -> None:
+    site.is_fixed = is_fixed
     assert (site.run(5), site.heartbeats) == ([], 5)
     del site.nodes[name]
     assert site.run(2.5) == [f"Problem with {name}"]
@@ -32,11 +32,6 @@ def test_dead_machine(site: Simulation, name: str, has_raft: bool) -> None:
     assert site.run(5) == [f"Resolved: problem with {name}"]
     assert (site.run(5), site.heartbeats) == ([], 5)
     assert site.received["chat"] == site.received["mail"]
-
-
-def test_without_raft_a_node_reports_what_only_it_sees(site: Simulation) -> None:
-    site.has_raft, site.status["c"] = False, FULL
-    assert site.run(5) == ["Problem with c"]
 
 
 def test_reboots_repeat_nothing(site: Simulation) -> None:

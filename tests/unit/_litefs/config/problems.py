@@ -11,6 +11,7 @@ TWO_NODES: dict[str, Any] = {
     "NODE": "a",
     "NODES": {"a": {"ADDRESS": "10.0.0.1"}, "b": {"ADDRESS": "10.0.0.2"}},
     "PRIMARY": "a",
+    "SECRET": "x" * 32,
 }
 
 

@@ -70,10 +70,10 @@ _two_ports: SearchStrategy[dict[str, int]] = st.just({}) | st.lists(ports, min_s
 
 
 @st.composite
-def _nodes(draw: DrawFn, this_address: SearchStrategy[str], is_raft: bool) -> dict[str, Any]:
+def _nodes(draw: DrawFn, is_raft: bool) -> dict[str, Any]:
     """Draw NODES with different addresses, starting with this node."""
     found: dict[str, Any] = {}
-    own = draw(this_address)
+    own = draw(addresses)
     others = draw(st.lists(addresses, max_size=3, unique=True))
     for address in [own, *(address for address in others if address != own)]:
         name = draw(node_names.filter(lambda name: name not in found))
@@ -81,14 +81,13 @@ def _nodes(draw: DrawFn, this_address: SearchStrategy[str], is_raft: bool) -> di
             st.fixed_dictionaries(
                 {"ADDRESS": st.just(address)},
                 optional={
-                    **({} if is_raft else {"HTTP_PORT": ports}),
                     "URL": st.builds("https://{}.test:{}".format, words, ports),
                     "PUBLIC_URL": st.builds("https://{}.example".format, words),
                 },
             )
         )
+        found[name].update(draw(_two_ports))
         if is_raft:
-            found[name].update(draw(_two_ports))
             found[name].update(draw(st.sampled_from([{}, {"WITNESS": len(found) > 1}])))
     return found
 
@@ -99,13 +98,11 @@ _OPTIONAL = st.fixed_dictionaries(
     {},
     optional={
         "ENABLED": st.just(True),
-        "HTTP_PORT": ports,
         "RUN_PATH": paths("/run"),
         "RETENTION": seconds,
         "MAX_LAG": seconds,
         "ALLOW_OTHER": st.booleans(),
         "BINARY": texts,
-        "SECRET": _secrets,
         "FORWARDING": st.sampled_from(["forward", "redirect", "replay"]),
         "FORWARDING_TIMEOUT": seconds,
         "MAX_WAITING_REQUESTS": st.integers(min_value=1),
@@ -113,19 +110,13 @@ _OPTIONAL = st.fixed_dictionaries(
         "READ_YOUR_WRITES_TIMEOUT": seconds,
     },
 )
-_CONSUL = st.fixed_dictionaries(
-    {"URL": st.builds("http://c{}:{}".format, words, ports), "KEY": st.builds("k{}".format, texts)},
-    optional={"TTL": st.floats(10, 86400)},
-)
 
 
 @st.composite
-def litefs_settings(
-    draw: DrawFn, this_address: SearchStrategy[str] = addresses, data_root: str = "/data"
-) -> dict[str, Any]:
-    """Draw a valid LITEFS. Tests that run LiteFS with it choose `this_address` and `data_root`."""
+def litefs_settings(draw: DrawFn, data_root: str = "/data") -> dict[str, Any]:
+    """Draw a valid LITEFS. Tests that run LiteFS with it choose `data_root`."""
     kind = draw(st.sampled_from(get_args(LeaderElectionMode)))
-    members = draw(_nodes(this_address, kind == "raft"))
+    members = draw(_nodes(kind == "raft"))
     this, *_ = members
     is_static = kind == "static"
     primary = draw(st.sampled_from(sorted(members)))
@@ -136,12 +127,9 @@ def litefs_settings(
         "DATA_PATH": draw(paths(data_root)),
         "LEADER_ELECTION": kind,
         **({"PRIMARY": primary} if is_static else {}),
-        **({"CONSUL": draw(_CONSUL)} if kind == "consul" else {}),
         **draw(_OPTIONAL),
     }
-    if kind == "raft":
-        raw.pop("HTTP_PORT", None)
-        raw |= draw(_two_ports)
-        raw |= draw(st.fixed_dictionaries({"SECRET": _secrets}, optional={"LEASE_TTL": st.floats(1.3, 1e4)}))
+    raw |= draw(_two_ports)
+    raw |= draw(st.fixed_dictionaries({"SECRET": _secrets}, optional={"LEASE_TTL": st.floats(1.3, 1e4)}))
     raw["LITEFS_YML"] = draw(_LITEFS_YML)
     return raw

@@ -5,12 +5,10 @@ from typing import Any
 from litefs_django._litefs.config.changed_settings import as_text, changes
 from litefs_django._litefs.config.parse import parse_settings
 
-CONSUL = {"URL": "http://user:password@10.0.0.9:8500", "KEY": "litefs/mysite"}
 LITEFS: dict[str, Any] = {
     "NODE": "web1",
     "NODES": {"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "10.0.0.2"}},
-    "LEADER_ELECTION": "consul",
-    "CONSUL": CONSUL,
+    "ALERTS": {"HEARTBEAT_URL": "https://ping.example/password"},
     "SECRET": "x" * 32,
 }
 
@@ -25,16 +23,21 @@ def test_changes_without_secrets() -> None:
     now = text(
         {"default": "db.sqlite3", "other": "other.sqlite3"},
         NODES={"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "10.0.0.3"}},
-        CONSUL=CONSUL | {"URL": "http://user:changed@10.0.0.9:8500", "KEY": "litefs/other"},
+        ALERTS={"HEARTBEAT_URL": "https://ping.example/changed", "MAIL_ADMINS": True},
         DRAIN_TIME=5,
         SECRET="y" * 32,
     )
     assert list(changes(before, now)) == [
         'DATABASES["other"]["NAME"]',
-        'LITEFS["CONSUL"]["KEY"] (litefs/mysite, now litefs/other)',
-        'LITEFS["CONSUL"]["URL"]',
+        'LITEFS["ALERTS"]["HEARTBEAT_URL"]',
+        'LITEFS["ALERTS"]["MAIL_ADMINS"] (False, now True)',
         'LITEFS["DRAIN_TIME"] (0.0, now 5.0)',
         'LITEFS["NODES"]["web2"]',
         'LITEFS["SECRET"]',
     ]
     assert not any(secret in str(before) for secret in ("x" * 32, "password"))
+
+
+def test_a_changed_priority() -> None:
+    nodes = LITEFS["NODES"] | {"web2": {"ADDRESS": "10.0.0.2", "PRIORITY": 2}}
+    assert list(changes(text({}), text({}, NODES=nodes))) == ['LITEFS["NODES"]["web2"]']

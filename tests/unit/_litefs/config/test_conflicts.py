@@ -9,7 +9,6 @@ from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.parse import parse_settings
 from tests.unit._litefs.config.problems import TWO_NODES, only, problems
 
-CONSUL = {"URL": "http://10.0.0.9:8500", "KEY": "k"}
 RAFT: dict[str, Any] = {
     "LEADER_ELECTION": "raft",
     "NODE": "web1",
@@ -36,18 +35,18 @@ def test_no_nodes() -> None:
 @pytest.mark.parametrize("other", ["10.0.0.1", "WEB.example"])
 def test_two_nodes_on_one_port(other: str) -> None:
     raw = deepcopy(TWO_NODES)
-    raw["NODES"] = {"a": {"ADDRESS": other.lower()}, "b": {"ADDRESS": other, "HTTP_PORT": 20203}}
+    raw["NODES"] = {"a": {"ADDRESS": other.lower()}, "b": {"ADDRESS": other, "RELAY_PORT": 20203}}
     parse_settings(raw, {})
-    del raw["NODES"]["b"]["HTTP_PORT"]
+    del raw["NODES"]["b"]["RELAY_PORT"]
     problem = only(problems(raw))
-    assert problem.setting == 'LITEFS["NODES"]["b"]["HTTP_PORT"]'
-    assert 'LITEFS["NODES"]["a"]["HTTP_PORT"]' in str(problem)
+    assert problem.setting == 'LITEFS["NODES"]["b"]["RELAY_PORT"]'
+    assert 'LITEFS["NODES"]["a"]["RELAY_PORT"]' in str(problem)
 
 
-@pytest.mark.parametrize(("url", "port"), [("http://10.0.0.1:20202", 20202), ("https://10.0.0.1", 443)])
+@pytest.mark.parametrize(("url", "port"), [("http://10.0.0.1:20204", 20204), ("https://10.0.0.1", 443)])
 def test_litefs_and_application_server_on_one_port(url: str, port: int) -> None:
     raw = deepcopy(TWO_NODES)
-    raw["NODES"]["a"] |= {"URL": url, "HTTP_PORT": port}
+    raw["NODES"]["a"] |= {"URL": url, "RELAY_PORT": port}
     assert only(problems(raw)).setting == 'LITEFS["NODES"]["a"]["URL"]'
 
 
@@ -81,24 +80,22 @@ def test_data_path_and_run_path_may_nest(data: str, run: str) -> None:
     parse_settings({**TWO_NODES, "MOUNT_PATH": "/m", "DATA_PATH": data, "RUN_PATH": run}, {})
 
 
-@pytest.mark.parametrize(
-    ("changes", "code", "key"),
-    [
-        ({"PRIMARY": None}, "E003", "PRIMARY"),
-        ({"CONSUL": CONSUL}, "E006", "CONSUL"),
-        ({"LEADER_ELECTION": "consul", "CONSUL": CONSUL}, "E006", "PRIMARY"),
-    ],
-)
-def test_settings_of_another_leader_election(changes: dict[str, Any], code: str, key: str) -> None:
-    problem = only(problems({**TWO_NODES, **changes}))
-    assert (problem.code, problem.setting) == (code, f'LITEFS["{key}"]')
+def test_primary_is_a_name() -> None:
+    problem = only(problems({**TWO_NODES, "PRIMARY": None}))
+    assert (problem.code, problem.setting) == ("E003", 'LITEFS["PRIMARY"]')
 
 
-@pytest.mark.parametrize(("mode", "key"), [("static", "PRIMARY"), ("consul", "CONSUL"), ("raft", "SECRET")])
-def test_required_by_leader_election(mode: str, key: str) -> None:
-    raw = {"NODE": "a", "NODES": TWO_NODES["NODES"], "LEADER_ELECTION": mode}
-    problem = only(problems(raw))
-    assert (problem.code, problem.setting) == ("E005", f'LITEFS["{key}"]')
+def test_static_needs_a_primary() -> None:
+    problem = only(problems({**RAFT, "LEADER_ELECTION": "static"}))
+    assert (problem.code, problem.setting) == ("E005", 'LITEFS["PRIMARY"]')
+    assert 'remove "LEADER_ELECTION"' in problem.hint
+
+
+@pytest.mark.parametrize("keys", [{}, {"PRIMARY": "a"}], ids=["raft", "static"])
+def test_only_several_nodes_need_a_secret(keys: dict[str, str]) -> None:
+    assert parse_settings({"NODE": "a", "NODES": {"a": {"ADDRESS": "10.0.0.1"}}, **keys}, {}).secrets == ()
+    problem = only(problems({"NODE": "a", "NODES": TWO_NODES["NODES"], **keys}))
+    assert (problem.code, problem.setting) == ("E005", 'LITEFS["SECRET"]')
 
 
 @pytest.mark.parametrize(
@@ -107,7 +104,6 @@ def test_required_by_leader_election(mode: str, key: str) -> None:
         ({"SECRET": []}, "E005", 'LITEFS["SECRET"]'),
         ({"LEASE_TTL": 1.2}, "E004", 'LITEFS["LEASE_TTL"]'),
         ({"PRIMARY": "web1"}, "E006", 'LITEFS["PRIMARY"]'),
-        ({"CONSUL": CONSUL}, "E006", 'LITEFS["CONSUL"]'),
         ({"RELAY_PORT": 0}, "E004", 'LITEFS["RELAY_PORT"]'),
         ({"NODES": {"web1": {"ADDRESS": "10.0.0.1", "WITNESS": True}}}, "E006", 'LITEFS["NODES"]'),
     ],
@@ -119,11 +115,12 @@ def test_raft(changes: dict[str, Any], code: str, setting: str) -> None:
 
 
 @pytest.mark.parametrize("mode", [True, "strict"])
-def test_synchronous_mode_needs_raft(mode: object) -> None:
-    parse_settings({**RAFT, "SYNCHRONOUS_MODE": mode}, {})
-    problem = only(problems({**TWO_NODES, "SYNCHRONOUS_MODE": mode}))
+def test_synchronous_mode_needs_litefs_run(mode: object) -> None:
+    for listed in (RAFT, TWO_NODES):
+        assert parse_settings({**listed, "SYNCHRONOUS_MODE": mode}, {}).synchronous_mode == mode
+    problem = only(problems({"PRIMARY_URL": "http://primary:8000", "SYNCHRONOUS_MODE": mode}))
     assert (problem.code, problem.setting) == ("E006", 'LITEFS["SYNCHRONOUS_MODE"]')
-    assert "LITEFS[\"LEADER_ELECTION\"] to 'raft'" in problem.hint
+    assert "only under litefs_run" in problem.message
 
 
 def test_strict_needs_two_nodes_with_data() -> None:
@@ -140,16 +137,20 @@ def test_relay_and_application_server_on_one_port() -> None:
     assert only(problems({**RAFT, "NODES": nodes})).setting == 'LITEFS["NODES"]["web1"]["URL"]'
 
 
-def test_port_of_relay_is_free_without_it() -> None:
-    parse_settings({**RAFT, "LEADER_ELECTION": "static", "PRIMARY": "web1", "HTTP_PORT": 20204}, {})
+def test_listed_nodes_do_not_use_http_port() -> None:
+    nodes = {"a": {"ADDRESS": "10.0.0.1", "URL": "http://10.0.0.1:20202"}, "b": {"ADDRESS": "10.0.0.2"}}
+    settings = parse_settings({**TWO_NODES, "NODES": nodes, "HTTP_PORT": 20202}, {})
+    assert "20202" not in ConfigGenerator(settings).render()
 
 
-@pytest.mark.parametrize("mode", ["static", "consul"])
-def test_witness_without_raft(mode: str) -> None:
-    lease = {"PRIMARY": "web1"} if mode == "static" else {"CONSUL": CONSUL}
-    nodes = {**RAFT["NODES"], "web2": {"ADDRESS": "10.0.0.2", "WITNESS": True}}
-    problem = only(problems({**RAFT, **lease, "LEADER_ELECTION": mode, "NODES": nodes}))
-    assert (problem.code, problem.setting) == ("E006", 'LITEFS["NODES"]["web2"]["WITNESS"]')
+def test_bind_address_with_a_fixed_primary() -> None:
+    assert parse_settings({**TWO_NODES, "BIND_ADDRESS": "0.0.0.0"}, {}).relay_host == "0.0.0.0"
+
+
+def test_witness_with_a_fixed_primary() -> None:
+    nodes = {**TWO_NODES["NODES"], "c": {"ADDRESS": "10.0.0.3", "WITNESS": True}}
+    problem = only(problems({**TWO_NODES, "NODES": nodes}))
+    assert (problem.code, problem.setting) == ("E006", 'LITEFS["NODES"]["c"]["WITNESS"]')
 
 
 @pytest.mark.parametrize(
@@ -162,7 +163,6 @@ def test_witness_without_raft(mode: str) -> None:
         ({}, {"PRIORITY": 0}, {"PRIORITY": 0}, "no node that can be the primary"),
         ({}, {"PRIORITY": 0}, {"WITNESS": True}, "no node that can be the primary"),
         ({"SYNCHRONOUS_MODE": "strict"}, {}, {"PRIORITY": 0}, "no node that can be the standby"),
-        ({"LEADER_ELECTION": "consul", "CONSUL": CONSUL}, {}, {"PRIORITY": 2}, "is 2, but with Consul"),
         ({"LEADER_ELECTION": "static", "PRIMARY": "web1"}, {}, {"PRIORITY": 0}, 'is 0, but LITEFS["PRIMARY"]'),
     ],
 )
@@ -171,11 +171,10 @@ def test_priority(changes: dict[str, Any], web1: dict[str, Any], web2: dict[str,
     assert expected in str(only(problems({**RAFT, **changes, "NODES": nodes})))
 
 
-@pytest.mark.parametrize("lease", [{}, {"LEADER_ELECTION": "consul", "CONSUL": CONSUL}])
-def test_priority_0_overrides_litefs_yml(lease: dict[str, Any]) -> None:
+def test_priority_0_overrides_litefs_yml() -> None:
     """The settings of litefs_deploy contain this LITEFS_YML."""
     nodes = {"web1": {"ADDRESS": "10.0.0.1", "PRIORITY": 0}, "web2": {"ADDRESS": "10.0.0.2"}}
-    settings = parse_settings({**RAFT, **lease, "NODES": nodes, "LITEFS_YML": {"lease": {"candidate": True}}}, {})
+    settings = parse_settings({**RAFT, "NODES": nodes, "LITEFS_YML": {"lease": {"candidate": True}}}, {})
     assert ConfigGenerator(settings).config["lease"]["candidate"] is False
 
 

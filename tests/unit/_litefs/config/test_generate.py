@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 import yaml
-from hypothesis import assume, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from litefs_django._litefs.config.generate import ConfigGenerator, format_duration, render
 from litefs_django._litefs.config.parse import parse_settings
 from tests.unit._litefs.config.strategies import awkward, litefs_settings, patient
 
-NODES = {"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "fd00::2", "HTTP_PORT": 20300}}
+NODES = {"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "fd00::2"}}
 
 # LiteFS accepts its configuration, but cannot create its data directory, and exits before it mounts anything.
 STOPPED = "ERROR: cannot open store: mkdir /dev/null: not a directory"
 
 
 def generate(**litefs: Any) -> ConfigGenerator:
-    return ConfigGenerator(parse_settings({"NODES": NODES, **litefs}, {}))
+    return ConfigGenerator(parse_settings({"NODES": NODES, "SECRET": "x" * 32, **litefs}, {}))
 
 
 @pytest.fixture(scope="session")
@@ -44,32 +44,11 @@ def run_litefs(binary: Path, text: str, directory: Path, *flags: str) -> subproc
 
 
 class TestLease:
-    def test_static_names_the_primary_on_all_nodes(self) -> None:
-        expected = {"type": "static", "hostname": "web2", "advertise-url": "http://[fd00::2]:20300"}
-        primary = generate(LEADER_ELECTION="static", PRIMARY="web2", NODE="web2")
-        replica = generate(LEADER_ELECTION="static", PRIMARY="web2", NODE="web1")
-        assert primary.config["lease"] == {**expected, "candidate": True}
-        assert replica.config["lease"] == {**expected, "candidate": False}
-
-    def test_consul_names_this_node(self) -> None:
-        consul = {"URL": "http://10.0.0.9:8500", "KEY": "litefs/site", "TTL": 12.5}
-        generator = generate(LEADER_ELECTION="consul", CONSUL=consul, NODE="web1")
-        assert generator.config["lease"] == {
-            "type": "consul",
-            "hostname": "web1",
-            "advertise-url": "http://10.0.0.1:20202",
-            "candidate": True,
-            "reconnect-delay": "100ms",
-            "consul": {"url": "http://10.0.0.9:8500", "key": "litefs/site", "ttl": "12.5s"},
-        }
-
-    def test_raft_uses_the_lease_process_and_the_loopback_interface(self) -> None:
-        settings = parse_settings(
-            {"NODES": NODES, "NODE": "web2", "LEADER_ELECTION": "raft", "SECRET": "x" * 32, "LEASE_TTL": 2.5}, {}
-        )
+    @pytest.mark.parametrize("keys", [{}, {"PRIMARY": "web1"}, {"PRIMARY": "web2"}])
+    def test_each_node_uses_the_lease_process_and_the_loopback_interface(self, keys: dict[str, str]) -> None:
+        settings = generate(NODE="web2", LEASE_TTL=2.5, **keys).settings
         generator = ConfigGenerator(settings, "127.1.2.3:4321")
         assert generator.config["http"] == {"addr": "127.1.2.3:4321"}
-        assert generator.local_url == "http://127.1.2.3:4321"
         assert generator.config["lease"] == {
             "type": "consul",
             "hostname": "web2",
@@ -79,26 +58,11 @@ class TestLease:
             "consul": {"url": "http://", "key": "litefs", "ttl": "2.5s"},
         }
 
-    @pytest.mark.parametrize(
-        ("address", "url"),
-        [
-            (None, "http://10.0.0.1:20202"),
-            (":20202", "http://127.0.0.1:20202"),
-            ("0.0.0.0:20202", "http://127.0.0.1:20202"),
-            ("[::]:20202", "http://127.0.0.1:20202"),
-            ("192.168.1.7:20202", "http://192.168.1.7:20202"),
-        ],
-    )
-    def test_local_url(self, address: str | None, url: str) -> None:
-        extra = {"http": {"addr": address}} if address else {}
-        assert generate(PRIMARY="web1", NODE="web1", LITEFS_YML=extra).local_url == url
-
     def test_extra_keys(self) -> None:
         extra = {"lease": {"reconnect-delay": "50ms", "consul": {"lock-delay": "1ms"}, "candidate": False}}
-        consul = {"URL": "http://10.0.0.9:8500", "KEY": "k"}
-        lease = generate(LEADER_ELECTION="consul", CONSUL=consul, NODE="web1", LITEFS_YML=extra).config["lease"]
+        lease = generate(NODE="web1", LITEFS_YML=extra).config["lease"]
         assert lease["reconnect-delay"] == "50ms"
-        assert lease["consul"] == {"url": "http://10.0.0.9:8500", "key": "k", "ttl": "10s", "lock-delay": "1ms"}
+        assert lease["consul"] == {"url": "http://", "key": "litefs", "ttl": "3s", "lock-delay": "1ms"}
         assert lease["candidate"] is False
 
 
@@ -110,7 +74,7 @@ def test_other_sections() -> None:
     assert config == {
         "fuse": {"dir": "/m", "allow-other": False},
         "data": {"dir": "/d", "retention": "90s"},
-        "http": {"addr": "[fd00::2]:20300"},
+        "http": {"addr": "127.0.0.1:0"},
     }
 
 
@@ -149,11 +113,9 @@ def test_rendered_config_can_be_parsed(config: dict[str, Any]) -> None:
 @patient
 @given(data=st.data())
 def test_litefs_accepts_all_valid_settings(data: st.DataObject, litefs_binary: Path, scratch: Path) -> None:
-    loopback = st.builds("127.{}.{}.1".format, st.integers(0, 255), st.integers(0, 255))
-    raw = data.draw(litefs_settings(this_address=loopback, data_root="/dev/null"))
+    raw = data.draw(litefs_settings(data_root="/dev/null"))
     generator = ConfigGenerator(parse_settings(raw, {}))
     result = run_litefs(litefs_binary, generator.render(), scratch)
-    assume("address already in use" not in result.stderr)
     assert result.stderr.splitlines()[-1] == STOPPED
     assert result.returncode == 1
 

@@ -13,12 +13,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from tests.support.machine import SECRET
 from tests.unit._litefs.config.problems import TWO_NODES, only, problems
 
-CONSUL = {
-    "NODE": "a",
-    "NODES": TWO_NODES["NODES"],
-    "LEADER_ELECTION": "consul",
-    "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"},
-}
+RAFT = {"NODE": "a", "NODES": TWO_NODES["NODES"], "SECRET": SECRET}
 
 
 def rejected_keys(section: Any = REJECTED, path: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
@@ -45,7 +40,7 @@ def refusal(litefs: Path, directory: Path, config: dict[str, Any]) -> str:
 
 @pytest.mark.parametrize("path", rejected_keys(), ids="-".join)
 def test_rejected_keys(path: tuple[str, ...], litefs_binary: Path, tmp_path: Path) -> None:
-    problem = only(problems({**CONSUL, "LITEFS_YML": nested(path, "x")}))
+    problem = only(problems({**RAFT, "LITEFS_YML": nested(path, "x")}))
     assert problem.code == "E008"
     assert problem.setting == 'LITEFS["LITEFS_YML"]' + "".join(f'["{key}"]' for key in path)
     # LiteFS knows the key: it only complains about the value.
@@ -62,7 +57,7 @@ def test_litefs_reports_unknown_keys(litefs_binary: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize("value", [None, "x", []])
 @pytest.mark.parametrize("path", [("fuse",), ("http",), ("lease", "consul")])
 def test_sections_are_dictionaries(path: tuple[str, ...], value: Any) -> None:
-    assert only(problems({**CONSUL, "LITEFS_YML": nested(path, value)})).message == f"{value!r} is not a dict."
+    assert only(problems({**RAFT, "LITEFS_YML": nested(path, value)})).message == f"{value!r} is not a dict."
 
 
 @pytest.mark.parametrize("value", [None, Path("/trace"), timedelta(1)])
@@ -78,26 +73,13 @@ def test_fuse_debug(value: object) -> None:
 
 
 def test_candidate() -> None:
-    """With a static lease a second candidate would be a second primary."""
+    """A fixed primary that is no candidate could not take the lease."""
     extra = {"LITEFS_YML": {"lease": {"candidate": False}}}
-    parse_settings({**CONSUL, **extra}, {})
+    parse_settings({**RAFT, **extra}, {})
     assert only(problems({**TWO_NODES, **extra})).setting == 'LITEFS["LITEFS_YML"]["lease"]["candidate"]'
 
 
-@pytest.mark.parametrize(
-    ("address", "is_valid"),
-    [(":20202", True), ("0.0.0.0:20202", True), (":20203", False), ("20202", False), (20202, False)],
-)
-def test_http_address(address: str | int, is_valid: bool) -> None:
-    """The other nodes connect to HTTP_PORT."""
-    raw = {**TWO_NODES, "LITEFS_YML": {"http": {"addr": address}}}
-    if is_valid:
-        parse_settings(raw, {})
-    else:
-        assert only(problems(raw)).setting == 'LITEFS["LITEFS_YML"]["http"]["addr"]'
-
-
-def test_http_address_with_raft() -> None:
-    raw = {**TWO_NODES, "LEADER_ELECTION": "raft", "SECRET": SECRET, "LITEFS_YML": {"http": {"addr": ":20202"}}}
-    del raw["PRIMARY"]
-    assert only(problems(raw)).message == "is chosen by litefs_run at each start."
+@pytest.mark.parametrize("raw", [RAFT, TWO_NODES, {}], ids=["raft", "static", "alone"])
+def test_http_address(raw: dict[str, Any]) -> None:
+    problem = only(problems({**raw, "LITEFS_YML": {"http": {"addr": ":20202"}}}))
+    assert problem.message == "is chosen by litefs_run at each start."

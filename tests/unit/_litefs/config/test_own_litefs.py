@@ -1,17 +1,23 @@
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from litefs_django._litefs.config.own_litefs import missing_route
+from litefs_django._litefs.config.own_litefs import is_own_litefs, missing_route
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.mount import UNNAMED
 from litefs_django._litefs.errors import SettingsError
+from litefs_django._litefs.peers.peers import local_litefs_url
 
 PATTERN = {"PRIMARY_URL": "http://{name}.vm.mysite.internal:8000"}
 FIXED = {"PRIMARY_URL": "http://primary:8000"}
-LISTED = {"PRIMARY": "one", "NODES": {"this": {"ADDRESS": "b"}, "one": {"ADDRESS": "a", "URL": "http://a:8000"}}}
+LISTED = {
+    "PRIMARY": "one",
+    "SECRET": "s" * 32,
+    "NODES": {"this": {"ADDRESS": "b"}, "one": {"ADDRESS": "a", "URL": "http://a:8000"}},
+}
 
 
 @pytest.mark.parametrize(
@@ -26,14 +32,11 @@ LISTED = {"PRIMARY": "one", "NODES": {"this": {"ADDRESS": "b"}, "one": {"ADDRESS
         ({}, "e2865", "e2865", None, "PRIMARY_URL"),
         ({"FORWARDING": "replay"}, "e2865", "e2865", None, ""),
         ({"FORWARDING": "replay"}, UNNAMED, UNNAMED, None, "lease.hostname"),
-        (LISTED, UNNAMED, "one", "http://a:8000", ""),
-        (LISTED, "new", "new", None, "NODES"),
-        (LISTED | {"FORWARDING": "replay"}, "new", "new", None, ""),
     ],
 )
 def test_the_way_to_the_primary(keys: dict[str, Any], named: str, name: str, url: str | None, fix: str) -> None:
     settings = parse_settings({"NODE": "this", **keys}, {})
-    primary = settings.find_primary(named)
+    primary = settings.cluster.find_primary(named)
     assert primary is not None
     assert (primary.name, primary.url) == (name, url)
     found = missing_route(settings, primary)
@@ -53,3 +56,17 @@ def test_the_way_to_the_primary(keys: dict[str, Any], named: str, name: str, url
 def test_bad_primary_url(keys: dict[str, Any], message: str) -> None:
     with pytest.raises(SettingsError, match=message):
         parse_settings({"NODE": "this", **keys}, {})
+
+
+def test_only_a_listed_node_can_be_the_primary_of_listed_ones() -> None:
+    cluster = parse_settings({"NODE": "this", **LISTED}, {}).cluster
+    assert cluster.find_primary("one") == cluster.nodes[1]
+    assert cluster.find_primary("new") is None
+    assert cluster.find_primary(UNNAMED) is None
+
+
+@pytest.mark.parametrize(("keys", "is_own", "port"), [(FIXED, True, 20300), (LISTED, False, 0)])
+def test_only_an_own_litefs_is_at_http_port(keys: dict[str, Any], is_own: bool, port: int, tmp_path: Path) -> None:
+    settings = parse_settings({"NODE": "this", "HTTP_PORT": 20300, "RUN_PATH": tmp_path, **keys}, {})
+    assert is_own_litefs(settings) is is_own
+    assert local_litefs_url(settings) == f"http://127.0.0.1:{port}"

@@ -28,6 +28,26 @@ class TestDefaults:
         assert settings.cluster.nodes == (Node(name="laptop", address="127.0.0.1"),)
         assert settings.cluster.this_node.name == settings.cluster.primary == "laptop"
 
+    @pytest.mark.parametrize(
+        ("raw", "election", "primary", "is_synchronous", "ttl"),
+        [
+            ({"NODES": TWO_NODES["NODES"], "SECRET": "x" * 32}, "raft", None, True, 3),
+            ({"NODES": {"a": {"ADDRESS": "10.0.0.1"}}}, "raft", None, True, 3),
+            (TWO_NODES, "static", "a", True, 3),
+            ({}, "static", "a", False, 30),
+        ],
+    )
+    def test_election(
+        self, raw: dict[str, Any], election: str, primary: str | None, is_synchronous: bool, ttl: float
+    ) -> None:
+        settings = parse_settings({"NODE": "a", **raw}, {})
+        assert (settings.leader_election, settings.cluster.primary) == (election, primary)
+        assert (settings.synchronous_mode, settings.lease_ttl) == (is_synchronous, ttl)
+
+    def test_an_unlisted_node_takes_any_free_port(self) -> None:
+        assert parse_settings({}, {}).relay_port == 0
+        assert parse_settings(TWO_NODES, {}).relay_port == 20204
+
     def test_node_is_the_host_name(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         raw = {key: value for key, value in TWO_NODES.items() if key != "NODE"}
@@ -76,7 +96,7 @@ def test_paths(value: Any) -> None:
         ),
         ("ENABLED", "false", "'false' is not True or False. Write True or False."),
         ("HTTP_PORT", "20203", "'20203' is not an int. Write a port, like 20202."),
-        ("LEADER_ELECTION", "etcd", "'etcd' is not a valid choice. Write 'static', 'raft' or 'consul'."),
+        ("LEADER_ELECTION", "etcd", "'etcd' is not a valid choice. Write 'raft' or 'static'."),
         (
             "NODE",
             None,
@@ -139,7 +159,7 @@ def test_litefs_is_a_dictionary(raw: object) -> None:
 
 @pytest.mark.parametrize(
     ("key", "near"),
-    [("MOUNTPATH", "MOUNT_PATH"), ("mount_path", "MOUNT_PATH"), ("NODE_S", "NODES"), ("Consul", "CONSUL")],
+    [("MOUNTPATH", "MOUNT_PATH"), ("mount_path", "MOUNT_PATH"), ("NODE_S", "NODES"), ("Metrics", "METRICS")],
 )
 def test_similar_key_is_suggested(key: str, near: str) -> None:
     problem = only(problems({**TWO_NODES, key: 1}))
@@ -194,11 +214,23 @@ def test_networks_of_metrics() -> None:
     )
 
 
-def test_password_of_consul_is_not_shown() -> None:
-    raw = {"NODE": "a", "NODES": TWO_NODES["NODES"], "LEADER_ELECTION": "consul"}
-    problem = only(problems({**raw, "CONSUL": {"URL": "http://:secret@10.0.0.9:8500?dc=a", "KEY": "k"}}))
-    assert problem.setting == 'LITEFS["CONSUL"]["URL"]'
-    assert "secret" not in str(problem)
+CONSUL = {"URL": "http://:password@10.0.0.9:8500", "KEY": "k"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "key"),
+    [
+        ({"LEADER_ELECTION": "consul", "CONSUL": CONSUL}, "LEADER_ELECTION"),
+        ({"LEADER_ELECTION": "consul"}, "LEADER_ELECTION"),
+        ({"CONSUL": CONSUL}, "CONSUL"),
+    ],
+)
+def test_consul_is_one_problem_that_names_both_ways(keys: dict[str, Any], key: str) -> None:
+    problem = only(problems({"NODE": "a", "NODES": TWO_NODES["NODES"], **keys}))
+    assert (problem.code, problem.setting) == ("E004", f'LITEFS["{key}"]')
+    assert "with Raft" in problem.hint
+    assert "your own LiteFS" in problem.hint
+    assert "password" not in str(problem)
 
 
 def test_problems_are_single_lines() -> None:
@@ -241,7 +273,6 @@ INVALID: dict[str, SearchStrategy[Any]] = {
     "NODE": not_a_node,
     "NODES": st.sampled_from([*junk, [], "a", {"a": None}, {"a": {}}, {5: {"ADDRESS": "10.0.0.1"}}]),
     "PRIMARY": not_a_node,
-    "CONSUL": st.sampled_from([*junk, {}, {"URL": "http://10.0.0.9:8500"}, {"KEY": "k"}, "http://10.0.0.9:8500"]),
     "HTTP_PORT": not_a_port,
     "RELAY_PORT": not_a_port,
     "LEASE_TTL": not_a_duration,
@@ -294,15 +325,12 @@ def test_an_invalid_value_of_a_node_is_one_problem(raw: dict[str, Any], data: st
 @patient
 @given(raw=litefs_settings(), data=st.data())
 def test_missing_and_misspelt_keys(raw: dict[str, Any], data: st.DataObject) -> None:
-    required = {"static": "PRIMARY" if len(raw["NODES"]) > 1 else "", "consul": "CONSUL", "raft": "SECRET"}[
-        raw["LEADER_ELECTION"]
-    ]
+    required = ["SECRET", "PRIMARY"] if len(raw["NODES"]) > 1 else []
     section, path, missing = data.draw(
         st.sampled_from(
             [
                 *((node, f'LITEFS["NODES"]["{name}"]', "ADDRESS") for name, node in raw["NODES"].items()),
-                *([(raw, "LITEFS", required)] if required in raw else []),
-                *((raw["CONSUL"], 'LITEFS["CONSUL"]', key) for key in ("URL", "KEY") if "CONSUL" in raw),
+                *((raw, "LITEFS", key) for key in required if key in raw),
             ]
         )
     )

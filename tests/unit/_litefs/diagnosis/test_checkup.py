@@ -26,13 +26,13 @@ def test_mount_of_another_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     monkeypatch.setattr(LiteFSMount, "lag", lag)
     assert mount_state(tmp_path) == "forbidden"
     settings = parse_settings({"MOUNT_PATH": str(tmp_path)}, {})
-    (finding,) = check_mount(settings, LocalState(2, "forbidden", None))
+    (finding,) = check_mount(settings, LocalState(2, "forbidden"))
     assert (finding.level, finding.message) == ("error", f"User {os.geteuid()} has no access to {tmp_path}.")
 
 
 def test_mounted_only_for_litefs_run(tmp_path: Path) -> None:
     settings = parse_settings({"MOUNT_PATH": str(tmp_path)}, {})
-    (finding,) = check_mount(settings, LocalState(2, "none", None))
+    (finding,) = check_mount(settings, LocalState(2, "none"))
     assert (finding.level, finding.message) == ("error", f"LiteFS is not mounted at {tmp_path} for this process.")
     assert "PrivateTmp" in finding.hint
 
@@ -59,7 +59,7 @@ def test_hanging_data_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_r
     monkeypatch.setattr(checkup, "read_cluster_id", hang)
     monkeypatch.setattr(checkup, "gather_facts", Facts)
     monkeypatch.setattr(checkup, "is_own_litefs", lambda settings: False)
-    for name in ("find_listener", "mount_state", "_check_machine", "check_health"):
+    for name in ("mount_state", "_check_machine", "check_health"):
         monkeypatch.setattr(checkup, name, lambda *arguments: [])
     monkeypatch.setattr(LocalState, "is_running", is_running)
     try:

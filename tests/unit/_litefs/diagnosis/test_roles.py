@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
@@ -11,6 +11,7 @@ from litefs_django._litefs.diagnosis.roles import distances, role_reasons
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.layout import Layout
+from litefs_django._litefs.system.json_records import from_json
 from tests.unit._litefs.raft.rules.test_layout import layout
 from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
 
@@ -33,17 +34,25 @@ def answer(found: Layout, primary: str, standbys: str, **others: Any) -> dict[st
     ],
 )
 def test_reasons(supervisor: dict[str, Any], expected: str) -> None:
-    status = SupervisorStatus.read(supervisor)
+    status = from_json(SupervisorStatus, supervisor)
     assert [reason.name for _, reason in sorted(role_reasons(status).items())] == expected.split()
 
 
 def test_a_former_primary_gives_no_reasons() -> None:
     supervisor = answer(layout("A1 A2 A3"), "A1", "A2")
     supervisor["lease"]["left"] = 0.0
-    assert role_reasons(SupervisorStatus.read(supervisor)) == {}
+    assert role_reasons(from_json(SupervisorStatus, supervisor)) == {}
 
 
 @pytest.mark.parametrize("supervisor", [{}, {"error": "No answer."}, {"node": "web1", "lease": FIRST}])
 def test_nothing_is_known(supervisor: dict[str, Any]) -> None:
-    status = SupervisorStatus.read(supervisor)
+    status = from_json(SupervisorStatus, supervisor)
     assert (role_reasons(status), distances(status)) == ({}, {})
+
+
+def test_reasons_with_a_fixed_primary() -> None:
+    """Its replicas are no candidates."""
+    status = from_json(SupervisorStatus, answer(replace(layout("A1 A2 A3"), candidates=("A1",)), "A1", "A2"))
+    reasons = role_reasons(status, is_fixed=True)
+    assert [reasons[name].name for name in ("A1", "A2", "A3")] == ["FIXED", "NONE_NEARER", "NOT_NEEDED"]
+    assert role_reasons(status)["A3"].name == "NOT_READY"

@@ -23,7 +23,7 @@ from litefs_django._litefs.election.consul_api import ConsulApi
 from litefs_django._litefs.election.http_server import Request
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import proposals
-from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules import state as states
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
@@ -46,6 +46,8 @@ class FakeMember:
 
     def __init__(self) -> None:
         self.name = "web1"
+        self.nodes = frozenset({"web1", "web2"})
+        self.fixed_primary: str | None = None
         self.times = LeaseTimes(TTL)
         self.state = State()
         self.raft_leader: str | None = self.name
@@ -57,7 +59,9 @@ class FakeMember:
         self.is_member = True
         self.member_list = MemberList(names=("web1", "web2"))
         self.in_sync = NO_RECORD
-        self.reports = SimpleNamespace(missing_members=[], copies=None, declines_standby_role=False)
+        self.reports = SimpleNamespace(
+            missing_members=[], is_first_election=False, copies=None, declines_standby_role=False
+        )
         self.is_disk_full = False
         self.layout = Layout()
         self.commit_time = 0.0
@@ -95,6 +99,9 @@ class FakeMember:
             self.apply(command)
 
     def may_get_lease(self, name: str) -> bool:
+        return True
+
+    def may_succeed(self, name: str) -> bool:
         return True
 
     def tell(self, **fields: object) -> None:
@@ -606,3 +613,55 @@ async def test_left_request_without_a_majority_is_an_error(lease: LeaseService, 
     member.heal()
     assert (await put_left(member, now() + 60))[0] == 200
     assert member.state.lease is None
+
+
+@pytest.mark.parametrize(
+    "rival",
+    [hello({"db": 8}, grants=0), replace(hello(None, NOT_ANNOUNCED), initial_txids={"db": 8})],
+    ids=["announced", "its LiteFS is not up"],
+)
+@pytest.mark.parametrize(
+    ("fixed_primary", "fix"), [(None, "Wait for web2 to take over"), ("web1", 'set LITEFS["PRIMARY"] to web2')]
+)
+async def test_the_first_election_refuses_a_node_that_is_behind(
+    lease: LeaseService, member: FakeMember, rival: Hello, fixed_primary: str | None, fix: str
+) -> None:
+    member.fixed_primary, member.reports.is_first_election = fixed_primary, True
+    member.positions, member.peers = {"db": Position(7, "ab")}, {"web2": rival}
+    for session in ("s1", "s2", "s3"):
+        assert await lease.acquire(session, "") is REFUSED
+        await asyncio.sleep(10 * TTL)
+    refusal = lease.candidacy.refusal
+    assert refusal is not None
+    assert refusal.reason.startswith("it lacks transactions of web2. ")
+    assert fix in refusal.reason
+    assert refusal.has_old_data is (fixed_primary is not None), "only an admin can replace a fixed primary"
+
+
+@pytest.mark.parametrize(("txid", "priority"), [(6, 1), (7, 1), (8, 0)], ids=["behind", "equal", "only reads"])
+async def test_rivals_that_do_not_stop_the_first_election(
+    lease: LeaseService, member: FakeMember, txid: int, priority: int
+) -> None:
+    member.reports.is_first_election, member.positions = True, {"db": Position(7, "ab")}
+    member.peers = {"web2": replace(hello(None, grants=0), initial_txids={"db": txid}, priority=priority)}
+    assert await lease.acquire("s1", "") is DONE
+
+
+@pytest.mark.parametrize(("nodes", "outcome"), [({"web1"}, DONE), ({"web1", "web2"}, REFUSED)])
+async def test_only_a_fixed_primary_without_replicas_may_have_an_older_disk(
+    lease: LeaseService, member: FakeMember, nodes: set[str], outcome: Outcome
+) -> None:
+    member.fixed_primary, member.nodes = "web1", frozenset(nodes)
+    member.member_list = MemberList(names=("web1",))
+    member.in_sync = InSync(version=1, nodes=("web1",), settled=format_positions({"db": Position(8, "a" * 16)}))
+    member.positions = {"db": Position(7, "a" * 16)}
+    assert await lease.acquire("s1", "") is outcome
+
+
+async def test_the_first_election_waits_for_this_nodes_positions(lease: LeaseService, member: FakeMember) -> None:
+    member.reports.is_first_election = True
+    member.positions = None  # type: ignore[assignment]
+    assert await lease.acquire("s1", "") is REFUSED
+    assert lease.candidacy.refusal is None, "nothing is known to be wrong"
+    member.positions = {}
+    assert await lease.acquire("s2", "") is DONE

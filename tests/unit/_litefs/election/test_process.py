@@ -20,13 +20,14 @@ from uuid import uuid4
 import pytest
 
 from litefs_django._litefs.election.lock_need import LockNeed
-from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
+from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.node_file import NodeFileWriter
 from litefs_django._litefs.system.waiting import wait_for
 from tests.support.machine import ROOT, SECRET, free_ports
+from tests.unit._litefs.supervisor.primary_change.test_switchover import FakeLiteFS
 
 
 @pytest.fixture
@@ -55,12 +56,10 @@ def config(tmp_path: Path, node_file: NodeFileWriter) -> Iterator[LeaseProcessCo
         )
 
 
-def prepare(config: LeaseProcessConfig, tmp_path: Path, mode: str = "False") -> list[str]:
+def prepare(config: LeaseProcessConfig, tmp_path: Path) -> list[str]:
     """Write the configuration, and return the command."""
     config.write(tmp_path / "lease.json")
-    LeaseProcessOptions().write(tmp_path / "options.json")
-    files = [str(tmp_path / name) for name in ("lease.json", "options.json")]
-    return [sys.executable, "-m", "litefs_django._litefs.election", *files, mode]
+    return [sys.executable, "-m", "litefs_django._litefs.election", str(tmp_path / "lease.json")]
 
 
 def run(config: LeaseProcessConfig, tmp_path: Path) -> subprocess.CompletedProcess[str]:
@@ -71,9 +70,9 @@ def run(config: LeaseProcessConfig, tmp_path: Path) -> subprocess.CompletedProce
 
 
 @contextmanager
-def running(config: LeaseProcessConfig, tmp_path: Path, mode: str) -> Iterator[None]:
+def running(config: LeaseProcessConfig, tmp_path: Path) -> Iterator[None]:
     """Run the process during the block. It has to end without an error."""
-    with subprocess.Popen(prepare(config, tmp_path, mode), cwd=ROOT, pass_fds=[config.listener]) as process:
+    with subprocess.Popen(prepare(config, tmp_path), cwd=ROOT, pass_fds=[config.listener]) as process:
         try:
             yield
         finally:
@@ -92,7 +91,9 @@ def ask(config: LeaseProcessConfig, method: str, path: str) -> str:
 @pytest.mark.slow
 def test_a_grant_reaches_all_parts(config: LeaseProcessConfig, node_file: NodeFileWriter, tmp_path: Path) -> None:
     """The test asks in LiteFS's place. tests/cluster/ has the real one."""
-    with running(replace(config, ttl=60.0), tmp_path, "True"):
+    litefs = FakeLiteFS("web1", is_primary=False)
+    litefs.positions = {}
+    with litefs, running(replace(config, ttl=60.0, urls={"web1": litefs.url}, litefs_url=litefs.url), tmp_path):
         assert wait_for(lambda: ask(config, "PUT", f"/v1/kv/litefs?acquire={uuid4()}") == "true", 30)
         assert node_file.deadline
         assert wait_for(lambda: node_file.is_replaced("web2"), 30), "the holder is published"
@@ -106,7 +107,7 @@ def test_a_grant_reaches_all_parts(config: LeaseProcessConfig, node_file: NodeFi
 
 @pytest.mark.slow
 def test_a_witness_beats(config: LeaseProcessConfig, node_file: NodeFileWriter, tmp_path: Path) -> None:
-    with running(replace(config, litefs_url=None, urls={}), tmp_path, "True"):
+    with running(replace(config, litefs_url=None, urls={}), tmp_path):
         first = wait_for(lambda: node_file.lease_heartbeat, 30)
         assert wait_for(lambda: node_file.lease_heartbeat > first, 30)
 

@@ -21,6 +21,7 @@ from litefs_django._litefs.health.backup import (
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.storage_errors import explain
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+from litefs_django._litefs.system.json_records import from_json
 from tests.unit.configuring import TWO_NODES
 
 DAY = 86400.0
@@ -30,7 +31,7 @@ HEALTHY = BackupReport(database="db", node="a", behind=0.8, tested_at=None, unte
 def reports(run_path: Path, **answer: Any) -> list[BackupReport]:
     """Return what node a learns from the answer of a supervisor."""
     settings = parse_settings({**TWO_NODES, "RUN_PATH": run_path, "BACKUP": "s3://site/x"}, {"default": "db"})
-    status = SupervisorStatus.read({"role": "primary", "uptime": 1000.0, **answer})
+    status = from_json(SupervisorStatus, {"role": "primary", "uptime": 1000.0, **answer})
     return list(backup_reports(Facts(settings, supervisors={status.node: status})))
 
 

@@ -21,6 +21,7 @@ from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.system.json_records import from_json
 from tests.support.machine import SECRET
 from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
 
@@ -33,7 +34,7 @@ def facts(count: int, answers: dict[str, Any], **changes: Any) -> Facts:
     settings = parse_settings(
         {"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, **changes}, {}
     )
-    return Facts(settings, supervisors={name: SupervisorStatus.read(answer) for name, answer in answers.items()})
+    return Facts(settings, supervisors={name: from_json(SupervisorStatus, answer) for name, answer in answers.items()})
 
 
 def supervisors(record: InSync, holder: str | None = "web1", **answer: Any) -> dict[str, dict[str, Any]]:
@@ -143,3 +144,24 @@ def test_advice_after_a_power_cut(txid: int, away: dict[str, float], best: str) 
     (problem,) = in_sync_problems(replace(facts(3, found), reports=reports))
     assert problem.hint.startswith("Start web3. ")
     assert f"litefs_promote {best} --accept-data-loss" in problem.hint
+
+
+FIXED = {"LEADER_ELECTION": "static", "PRIMARY": "web1"}
+
+
+def test_the_replicas_of_a_fixed_primary_are_watched_although_they_are_no_members() -> None:
+    found = supervisors(InSync(nodes=("web1",), alone_since=SINCE))
+    found["web1"]["lease"]["members"] = ["web1"]
+    assert out_of_sync_times(facts(2, found, **FIXED)) == {"web1": None, "web2": TIME}
+    (problem,) = in_sync_problems(facts(2, found, **FIXED))
+    assert "only web1 has each write" in problem.message
+
+
+def test_advice_if_the_fixed_primary_has_old_data() -> None:
+    found = supervisors(InSync(nodes=("web2", "web3"), receivers={"web2": "07"}), holder=None)
+    found["web1"]["lease"] |= {"members": ["web1"], "refusal": "it may lack transactions", "has_old_data": True}
+    info = NodeInfo(is_primary=False, candidate=True, primary=None, cluster_id="c", path="")
+    txids = {"web1": 4, "web2": 5}
+    reports = [NodeReport(name=name, info=info, positions={"db": Position(txids[name], "a" * 16)}) for name in txids]
+    (problem,) = in_sync_problems(replace(facts(3, found, **FIXED), reports=reports))
+    assert problem.hint.endswith('set LITEFS["PRIMARY"] to web2.')

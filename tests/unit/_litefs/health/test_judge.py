@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import time
-from dataclasses import replace
+from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.checkup import check_health
 from litefs_django._litefs.diagnosis.local_checkup import LocalState
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.errors import UPGRADE_HINT
+from litefs_django._litefs.health import supervisor_status
 from litefs_django._litefs.health.facts import Facts, gather_facts
 from litefs_django._litefs.health.judge import find_problems
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -74,7 +77,7 @@ def test_same_findings_everywhere(of_b: dict[str, Any], expected: list[tuple[str
     for name in NAMES:
         found = facts(name, **of_b)
         assert find_problems(found) == problems
-        checked = [each for each in check_health(found, LocalState(2, "responds", None)) if each.level != "ok"]
+        checked = [each for each in check_health(found, LocalState(2, "responds")) if each.level != "ok"]
         assert [(it.rule, it.message, it.hint) for it in checked] == [(it.id, it.message, it.hint) for it in problems]
         metrics = {family.name: family.samples for family in NodeCollector(NodeStatus(name=name), found).collect()}
         assert [(it.labels["id"], it.labels["node"]) for it in metrics["litefs_django_problem"]] == expected
@@ -117,14 +120,48 @@ def test_a_witness_decides_between_two_clocks(monkeypatch: pytest.MonkeyPatch) -
     assert [node for id, node in ids(gather_facts(settings, 30)) if id == "clock-wrong"] == ["a"]
 
 
-def test_status_as_json() -> None:
-    """The last release reads and sends problems as pairs."""
+def answered(monkeypatch: pytest.MonkeyPatch, content: dict[str, Any]) -> SupervisorStatus:
+    monkeypatch.setattr(supervisor_status, "ask", lambda *_, timeout: json.loads(json.dumps(content)))
+    return supervisor_status.ask_own_status(Path("/nonexistent"), 1)
+
+
+def test_status_as_json(monkeypatch: pytest.MonkeyPatch) -> None:
     problem = Rule.DISK_FAILS.problem("It hangs.")
-    content = json.loads(json.dumps(SupervisorStatus(problems=[problem], unreplicated=[SAVED]).as_json()))
-    assert content["problems"] == [[problem.message, problem.hint]]
-    status = SupervisorStatus.read(content | {"of_a_later_release": 1})
-    assert (status.problems, status.unreplicated) == ([problem], [SAVED])
-    assert SupervisorStatus.read({"problems": content["problems"]}).problems[0].rule is Rule.NODE_FAULT
+    content = asdict(SupervisorStatus(problems=[problem], unreplicated=[SAVED]))
+    status = answered(monkeypatch, content | {"of_a_later_release": 1})
+    assert (list(status.problems), list(status.unreplicated)) == ([problem], [SAVED])
+
+
+def test_status_of_another_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert UPGRADE_HINT in answered(monkeypatch, {"problems": [["It hangs.", "Replace it."]]}).error
+
+
+def fixed_facts(this: str, **of_lease: Any) -> Facts:
+    """Return what a node sees if a is the fixed primary."""
+    nodes = {name: {"ADDRESS": f"10.0.0.{number}"} for number, name in enumerate(NAMES, 1)}
+    settings = parse_settings({"PRIMARY": "a", "SECRET": SECRET, "NODE": this, "NODES": nodes}, {})
+    view = lease(members=["a"], **of_lease)
+    supervisors = {name: SupervisorStatus(node=name, lease=view, synchronous_mode="True") for name in NAMES}
+    return replace(facts(this), settings=settings, supervisors=supervisors)
+
+
+@pytest.mark.parametrize("of_lease", [{}, {"leader": None}, {"reachable": ["b"]}])
+def test_a_fixed_primary_needs_neither_members_nor_a_majority(of_lease: dict[str, Any]) -> None:
+    assert ids(fixed_facts("b", **of_lease)) == []
+
+
+def test_problems_of_the_lease_with_a_fixed_primary() -> None:
+    assert ids(fixed_facts("a", refused={"c": "Its PRIMARY differs."})) == [("voter-refused", "c")]
+    found = fixed_facts("a")
+    found = replace(found, supervisors={**found.supervisors, "b": replace(found.supervisors["b"], lease=None)})
+    assert ids(found) == [("lease-unknown", "b")]
+
+
+def test_the_checkup_names_no_raft_leader_with_a_fixed_primary() -> None:
+    def subjects(found: Facts) -> set[str]:
+        return {finding.subject for finding in check_health(found, LocalState(2, "responds"))}
+
+    assert subjects(facts("a")) - subjects(fixed_facts("a")) == {"lease", "voters"}
 
 
 def test_each_rule_is_documented() -> None:

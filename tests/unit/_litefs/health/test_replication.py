@@ -12,6 +12,7 @@ from litefs_django._litefs.health.replication import replication_problems
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
+from litefs_django._litefs.system.json_records import from_json
 from tests.support.machine import SECRET
 from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
 from tests.unit.configuring import TWO_NODES
@@ -90,9 +91,8 @@ def test_no_primary() -> None:
 @pytest.mark.parametrize(
     ("litefs", "hint"),
     [
-        ({"PRIMARY": "a"}, 'LITEFS["PRIMARY"]'),
+        ({"PRIMARY": "a", "SECRET": SECRET}, 'LITEFS["PRIMARY"]'),
         ({"LEADER_ELECTION": "raft", "SECRET": SECRET}, "RELAY_PORT"),
-        ({"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"}}, "Consul"),
     ],
 )
 def test_hints_without_a_primary(litefs: dict[str, Any], hint: str) -> None:
@@ -101,9 +101,8 @@ def test_hints_without_a_primary(litefs: dict[str, Any], hint: str) -> None:
     assert hint in problem.hint
 
 
-STATIC = {"PRIMARY": "a"}
+STATIC = {"PRIMARY": "a", "SECRET": SECRET}
 RAFT = {"LEADER_ELECTION": "raft", "SECRET": SECRET}
-CONSUL = {"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"}}
 BUSY = NodeReport(name="a", error="Timeout.", has_timed_out=True)
 ENDED = NodeReport(name="a", error="Connection refused.", is_down=True)
 ALONE = without_info(REPLICA, primary=None)
@@ -119,9 +118,7 @@ UNKNOWN = "The primary is unknown: no node that answers is primary, and there is
         (STATIC, [replace(BUSY, has_timed_out=False), ALONE], None, "The primary, a, does not answer."),
         (STATIC, [ENDED, REPLICA], None, NONE),
         (STATIC, [ENDED, replace(BUSY, name="b")], None, NONE),
-        (CONSUL, [BUSY, REPLICA], None, LATE),
-        (CONSUL, [BUSY, ALONE], None, UNKNOWN),
-        (CONSUL, [ENDED, REPLICA], None, NONE),
+        (RAFT, [BUSY, ALONE], None, UNKNOWN),
         (RAFT, [BUSY, ALONE], HELD, LATE),
         (RAFT, [BUSY, REPLICA], None, LATE),
         (RAFT, [BUSY, REPLICA], HELD | {"leader": None}, LATE),
@@ -134,7 +131,7 @@ def test_primary_that_does_not_answer(
     litefs: dict[str, Any], reports: list[NodeReport], lease: dict[str, Any] | None, expected: str
 ) -> None:
     settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
-    *_, problem = replication_problems(Facts(settings, reports, {"a": SupervisorStatus.read({"lease": lease})}))
+    *_, problem = replication_problems(Facts(settings, reports, {"a": from_json(SupervisorStatus, {"lease": lease})}))
     assert problem.message == expected
 
 
@@ -142,10 +139,9 @@ def test_primary_that_does_not_answer(
     ("litefs", "followed", "lag", "expected"),
     [
         (STATIC, "c", 0.5, "b follows c, but a is primary."),
-        (CONSUL, "other", 0.5, "b follows other, but a is primary."),
         (RAFT, "other", 0.5, "b follows other, but a is primary."),
         (STATIC, "other", 99.0, "b follows other, but a is primary."),
-        (STATIC, "other", 0.5, "b replicates, but cannot send requests to the primary, which LiteFS calls 'other'."),
+        (STATIC, "other", 0.5, "b follows other, but a is primary."),
     ],
 )
 def test_another_name_of_the_primary(litefs: dict[str, Any], followed: str, lag: float, expected: str) -> None:

@@ -32,7 +32,7 @@ CLUSTER_ID = "LFSC1"
 
 
 class SimulatedCluster:
-    """Nodes web1 to web`count`, of which `members` are members.
+    """Nodes web1 to web`count`, of which `members` are members. Without `members`, the test starts the nodes.
 
     Each step checks that there is one primary, one leader per term, and one member list per order, and that no node
     goes back to an older list, or uses its disk in the event loop.
@@ -46,6 +46,7 @@ class SimulatedCluster:
         self.random = random
         # Called for each message. The message is lost if this returns True.
         self.loses: Callable[[str, str, Message], bool] = lambda sender, receiver, message: False
+        self.restarts: list[str] = []  # the errors with which nodes have ended
         self._directory = directory
         self._now = 1000.0
         self._links: dict[tuple[str, str], deque[Message | None]] = {}
@@ -70,8 +71,12 @@ class SimulatedCluster:
         patch.setattr(leader_placement.LeaderPlacement, "_adapt_to_distances", lambda placement: None)
         patch.setattr(raft_file, "write_atomically", self._store)
         patch.setattr(local_member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
+        if members:
+            self._start_members(members)
+
+    def _start_members(self, members: Collection[str]) -> None:
         for name in sorted(self.names):
-            file = raft_file.RaftFile(directory / name)
+            file = raft_file.RaftFile(self._directory / name)
             file.update(has_vote_record=name in members, term=1, member_list=MemberList(names=tuple(members), term=1))
             file.update(cluster_id=CLUSTER_ID)
             self.start(name)
@@ -156,8 +161,9 @@ class SimulatedCluster:
             assert is_in_thread or node._file.record is record, f"{name} writes its Raft file in the event loop"
         except LeaseError as error:
             self._log(f"{name}: {error}")
+            self.restarts.append(f"{name}: {error}")
             self.kill(name)
-            self.start(name)
+            self.start(name, fixed_primary=node.fixed_primary)
         if node._raft._isLeader():
             term = node._raft.raftCurrentTerm
             assert self._leaders.setdefault(term, name) == name, f"two leaders in term {term}"

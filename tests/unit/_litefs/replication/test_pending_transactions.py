@@ -10,8 +10,8 @@ import pytest
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.replication import pending_transactions
-from litefs_django._litefs.replication.events import OwnEvents, PrimaryEvents
-from litefs_django._litefs.replication.pending_transactions import LiteFSRole, PendingTransactions, Source
+from litefs_django._litefs.replication.events import OwnEvents
+from litefs_django._litefs.replication.pending_transactions import LiteFSRole, PendingTransactions
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.support.machine import wait_until
 
@@ -54,22 +54,20 @@ class FakeEvents:
 
 
 class FakeCluster:
-    """A replica and its primary."""
+    """A replica. The test reports the primary's transactions, as the relay does."""
 
     def __init__(self) -> None:
         self.published: list[int] = []
-        self.replica, self.primary = FakeEvents(), FakeEvents()
+        self.replica = FakeEvents()
         self.positions: dict[str, Position] = {}
-        self.pending = PendingTransactions(self.published.append, Source.PRIMARY_EVENTS)
+        self.pending = PendingTransactions(self.published.append)
         self.own_events = OwnEvents(self.pending, self.replica.url, lambda: self.positions)
         self.own_events.start()
-        PrimaryEvents(self.pending, lambda: self.primary.url).start()
         self.replica.connect()
         self.replica.transaction(0)
         wait_until(lambda: self.pending.applied_count, "the replica is followed")
-        self.primary.connect()
-        self.primary.transaction(1)
-        wait_until(lambda: any(since > NOT_WAITING for since in self.published), "the primary is followed")
+        self.pending.set_connected(True)
+        self.pending.add("db.sqlite3", 1)
         self.replica.transaction(1)
         self.wait(is_waiting=False)
 
@@ -83,18 +81,17 @@ def cluster() -> Iterator[FakeCluster]:
     cluster = FakeCluster()
     yield cluster
     cluster.replica.close()
-    cluster.primary.close()
 
 
 def test_litefs_is_faster_than_the_event(cluster: FakeCluster) -> None:
-    cluster.primary.transaction(5)
+    cluster.pending.add("db.sqlite3", 5)
     cluster.wait(is_waiting=True)
     for txid in (5, 6, 7):
         cluster.replica.transaction(txid)
     cluster.wait(is_waiting=False)
     for txid in (6, 7):
-        cluster.primary.transaction(txid)
-    cluster.primary.transaction(8)
+        cluster.pending.add("db.sqlite3", txid)
+    cluster.pending.add("db.sqlite3", 8)
     cluster.wait(is_waiting=True)
     cluster.replica.transaction(8)
     cluster.wait(is_waiting=False)
@@ -102,14 +99,14 @@ def test_litefs_is_faster_than_the_event(cluster: FakeCluster) -> None:
 
 def test_lost_events(cluster: FakeCluster) -> None:
     """LiteFS has applied the transaction before a client connected to its events again."""
-    cluster.primary.transaction(5)
+    cluster.pending.add("db.sqlite3", 5)
     cluster.wait(is_waiting=True)
     cluster.replica.connect()
     cluster.wait(is_waiting=False)
 
 
 def test_the_primary_reports_a_transaction_whose_event_is_lost(cluster: FakeCluster) -> None:
-    cluster.primary.transaction(4)
+    cluster.pending.add("db.sqlite3", 4)
     cluster.wait(is_waiting=True)
     cluster.positions = {"db.sqlite3": Position(5, "0" * 16)}
     cluster.replica.connect()
@@ -118,44 +115,20 @@ def test_the_primary_reports_a_transaction_whose_event_is_lost(cluster: FakeClus
     assert cluster.published[-1] == NOT_WAITING
 
 
-def test_the_primary_does_not_answer() -> None:
-    """Readers must not keep their lock then: LiteFS needs it to follow the next primary."""
-    published: list[int] = []
-    primary = FakeEvents()
-    pending = PendingTransactions(published.append, Source.PRIMARY_EVENTS)
-    PrimaryEvents(pending, lambda: primary.url).start()
-    primary.accept()
-    assert NOT_WAITING not in published
-    primary.close()
-
-
-def test_the_next_primary_is_followed_while_the_former_one_is_silent(cluster: FakeCluster) -> None:
-    former = cluster.primary
-    cluster.primary = FakeEvents()
-    try:
-        former.wait_closed()
-    finally:
-        former.close()
-    cluster.primary.connect()
-    cluster.primary.transaction(5)
-    cluster.wait(is_waiting=True)
-
-
 def test_litefs_is_killed_within_an_event(cluster: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
-    assert cluster.primary._connection is not None
-    cluster.primary._connection.sendall(b'{"type": "t')
-    cluster.primary.connect()
+    assert cluster.replica._connection is not None
+    cluster.replica._connection.sendall(b'{"type": "t')
+    cluster.replica.connect()
     assert not caplog.records
 
 
-@pytest.mark.parametrize("source", Source)
-def test_only_a_connected_relay_sees_each_transaction(source: Source) -> None:
-    pending = PendingTransactions(lambda since: None, source)
+def test_only_a_connected_relay_sees_each_transaction() -> None:
+    pending = PendingTransactions(lambda since: None)
     pending.begin_stream(LiteFSRole.FOLLOWING)
     missed_before = pending.may_miss_wait
     pending.set_connected(True)
     assert missed_before
-    assert pending.may_miss_wait is (source is Source.PRIMARY_EVENTS)
+    assert not pending.may_miss_wait
 
 
 def test_litefs_waits_without_a_transaction(cluster: FakeCluster) -> None:
@@ -180,7 +153,7 @@ def test_steady_writes(monkeypatch: pytest.MonkeyPatch, behind: int, is_long: bo
     """Some transaction is always waiting. Readers make a long pause after a second, but only if LiteFS lags."""
     now = 10**9
     monkeypatch.setattr(pending_transactions, "boottime_ns", lambda: now)
-    pending = PendingTransactions(lambda since: None, Source.RELAY)
+    pending = PendingTransactions(lambda since: None)
     waits = []
     for txid in range(100, 1100):
         now += 5_000_000
@@ -204,7 +177,7 @@ def test_a_primary_reads_no_events(cluster: FakeCluster) -> None:
 @pytest.mark.parametrize(("txid", "arrives_first"), [(13, False), (13, True), (12, True)])
 def test_litefs_is_asked_about_a_snapshot_that_is_not_ahead(txid: int, arrives_first: bool) -> None:
     """A former primary at TXID 13 gets the database of a new one."""
-    pending = PendingTransactions(lambda since: None, Source.RELAY)
+    pending = PendingTransactions(lambda since: None)
     pending.begin_stream(LiteFSRole.FOLLOWING)
     pending.set_connected(True)
     needs_asking: list[bool] = []

@@ -22,6 +22,7 @@ from unittest.mock import Mock
 import pytest
 
 from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
 from litefs_django._litefs.supervisor.processes import on_primary, stderr_buffer
@@ -56,8 +57,7 @@ LEASE = LeaseCommand(command=("python", "-m", "lease"), listener=6, path=Path("/
 IDENTITY = Identity(name="web1", key_and_certificate="a key and a certificate", authorities="one", tokens="a token")
 
 
-@pytest.mark.parametrize(("identity", "lease"), [(None, None), (IDENTITY, LEASE)])
-def test_config_round_trip(identity: Identity | None, lease: LeaseCommand | None, tmp_path: Path) -> None:
+def test_config_round_trip(tmp_path: Path) -> None:
     node = SupervisorConfig(
         mount_path=Path("/litefs"),
         data_path=Path("/var/lib/litefs"),
@@ -66,8 +66,8 @@ def test_config_round_trip(identity: Identity | None, lease: LeaseCommand | None
         name="web1",
         primary="web1",
         urls={"web1": "http://10.0.0.1:20202", "web2": "http://10.0.0.2:20202"},
-        identity=identity,
-        lease=lease,
+        identity=IDENTITY,
+        lease=LEASE,
         litefs=("/bin/litefs", "mount"),
         search_path="/bin:/usr/bin",
         application=("server", "", "$A 'b' \n"),
@@ -430,10 +430,7 @@ def test_role_from_before_a_switchover_starts_no_commands(
     observer.stop(0.1)
 
 
-@pytest.mark.parametrize(("downtime", "may_run"), [(1.0, True), (60.0, False)])
-def test_primary_waits_again_with_consul_after_litefs_was_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, downtime: float, may_run: bool
-) -> None:
+def test_primary_waits_again_after_litefs_was_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another node may have been the primary in between. The clock and LiteFS's reports are fakes."""
     clock = Mock()
     runner = Mock(child=None)
@@ -441,7 +438,8 @@ def test_primary_waits_again_with_consul_after_litefs_was_down(
     monkeypatch.setattr(on_primary, "CommandRunner", Mock(return_value=runner))
     monkeypatch.setattr(on_primary, "run_in_thread", lambda ask: ask())
     config = Mock(on_primary=[("worker",)], command_timeout=10, run_path=tmp_path, others=["web2"])
-    config.configure_mock(is_elected=True, has_relay=False, lease=None)
+    config.is_elected = True
+    monkeypatch.setattr(on_primary, "ask_node", Mock(side_effect=SupervisorError("No answer.")))
     litefs = Mock()
     commands = OnPrimaryCommands(config, Mock(), litefs)
 
@@ -453,9 +451,9 @@ def test_primary_waits_again_with_consul_after_litefs_was_down(
 
     assert not may_run_at(0)
     assert may_run_at(10)
-    assert may_run_at(10 + downtime, is_up=False) == may_run
-    assert may_run_at(10 + downtime) == may_run
-    assert may_run_at(20 + downtime)
+    assert not may_run_at(11, is_up=False)
+    assert not may_run_at(11)
+    assert may_run_at(21)
     commands.update(may_run=False)
 
 

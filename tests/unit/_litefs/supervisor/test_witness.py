@@ -11,12 +11,13 @@ from unittest.mock import MagicMock
 import pytest
 
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.supervisor import watch
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from litefs_django._litefs.supervisor.witness import WitnessSupervisor
 from litefs_django._litefs.system import unix_socket
-from tests.support.machine import wait_until
+from tests.support.machine import SECRET, wait_until
 
 
 def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
@@ -25,7 +26,7 @@ def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
     (tmp_path / "helpers" / "fusermount3").touch()
     (tmp_path / "bin").symlink_to("helpers")
 
-    def problems() -> list[list[str]] | None:
+    def problems() -> list[object] | None:
         with suppress(SupervisorError):
             return list(ask(tmp_path, "status", timeout=10)["problems"])
         return None
@@ -39,7 +40,7 @@ def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
             data_path=tmp_path,
             run_path=tmp_path,
             urls={},
-            identity=None,
+            identity=issue("witness", (SECRET,)),
             lease=lease,
             directory_locks=(),
             settings={},
@@ -63,5 +64,5 @@ def test_a_failing_thread_is_a_problem_and_hides_no_other(tmp_path: Path, monkey
     witness._config.configure_mock(name="witness", data_path=tmp_path)
     witness._disk.problem = None
     status = WitnessSupervisor._status(witness, {}, print)
-    assert status["problem_ids"] == ["node-fault"]
+    assert [problem["id"] for problem in status["problems"]] == ["node-fault"]
     assert status["free_space"] is not None

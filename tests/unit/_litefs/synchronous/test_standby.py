@@ -38,9 +38,16 @@ def _simulated_time(monkeypatch: pytest.MonkeyPatch) -> None:
 class Primary:
     """web1 as the primary with grant 1, without LiteFS: the test sets its position and the other nodes' messages."""
 
-    def __init__(self, directory: Path, *, is_strict: bool = False, names: Sequence[str] = NAMES) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        is_strict: bool = False,
+        names: Sequence[str] = NAMES,
+        fixed_primary: str | None = None,
+    ) -> None:
         self.names = tuple(names)
-        self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft")
+        self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft", fixed_primary=fixed_primary)
         self.record = NO_RECORD
         self.proposed: list[InSync] = []  # while Raft is stalled
         self.is_raft_stalled = False
@@ -134,6 +141,19 @@ async def test_a_commit_waits_for_the_standby(tmp_path: Path) -> None:
         )
         web1.standby.begin(2)
         assert web1.standby.confirmations.confirmed == {}
+
+
+async def test_a_replica_of_a_fixed_primary_becomes_its_standby(tmp_path: Path) -> None:
+    async with primary(tmp_path, fixed_primary="web1") as web1:
+        assert web1.member.member_list.names == ("web1",)
+        await asyncio.sleep(TTL / 4)
+        assert not web1.file.has_received("db", 5)
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        assert web1.record.receivers == {"web2": "x"}
+        assert web1.file.has_received("db", 5)
+        assert not web1.file.has_received("db", 6)
+        assert web1.standby.confirmations.possible_standbys() == ["web2", "web3"]
 
 
 async def test_a_cluster_without_databases_has_a_standby(tmp_path: Path) -> None:

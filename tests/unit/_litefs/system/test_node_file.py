@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from litefs_django._litefs.too_old import is_supervisor_too_old
 
 from litefs_django._litefs.system import node_file
 from litefs_django._litefs.system.node_file import (
@@ -134,6 +133,7 @@ def test_stopping(writer: NodeFileWriter, tmp_path: Path) -> None:
 def test_invalid_file(tmp_path: Path, content: bytes) -> None:
     (tmp_path / NAME).write_bytes(content)
     assert NodeFile(tmp_path).generation() is None
+    assert not NodeFile(tmp_path).has_other_format
 
 
 def test_history(writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> None:
@@ -163,26 +163,30 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     writer.set_has_primary(False)
     clock[0] = 2000
     lease.beat()
-    words = (0x4C46_444A_0009_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
+    words = (0x4C46_444A_000A_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
     assert struct.unpack("=14Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1, 1000)
 
 
-@pytest.mark.parametrize("words", [10, 13], ids=["format 1", "format 8"])
-def test_supervisor_that_is_too_old(writer: NodeFileWriter, tmp_path: Path, clock: list[int], words: int) -> None:
-    assert not is_supervisor_too_old(tmp_path)
+@pytest.mark.parametrize(("version", "words"), [(7, 10), (9, 14), (11, 14)], ids=["shorter", "older", "newer"])
+def test_supervisor_that_is_too_old(
+    writer: NodeFileWriter, tmp_path: Path, clock: list[int], version: int, words: int
+) -> None:
+    assert not NodeFile(tmp_path).has_other_format
     (tmp_path / "old").mkdir()
-    old_version = struct.pack("=Q", 0x4C46_444A_0007_0050)
+    old_version = struct.pack("=Q", 0x4C46_444A_0000_0000 | version << 16)
     (tmp_path / "old" / "node").write_bytes(old_version + writer.path.read_bytes()[8 : 8 * words])
     reader = NodeFile(tmp_path / "old")
-    assert is_supervisor_too_old(tmp_path / "old")
+    assert NodeFile(tmp_path / "old").has_other_format
+    with pytest.raises(OSError, match="Stop all nodes"):
+        NodeFileLeaseWriter(tmp_path / "old")
     assert reader.generation() is None
     assert (reader.history(), reader.role_changes(), reader.is_stalled()) == (0, 0, False)
     clock[0] += STALE_NS
-    assert not is_supervisor_too_old(tmp_path / "old"), "it has ended, and left its file behind"
+    assert not NodeFile(tmp_path / "old").has_other_format, "it has ended, and left its file behind"
 
 
 def test_new_reader_sees_a_waiting_transaction(writer: NodeFileWriter, tmp_path: Path) -> None:
-    writer.set_waiting_since(6)
+    NodeFileLeaseWriter(tmp_path).set_waiting_since(6)
     assert NodeFile(tmp_path).waiting_since() == 6
 
 

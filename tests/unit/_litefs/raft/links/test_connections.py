@@ -19,7 +19,7 @@ from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.identity import RAFT
 from litefs_django._litefs.raft.links import connections
 from litefs_django._litefs.raft.links.connections import NodeConnections
-from litefs_django._litefs.raft.links.hello import VERSION, Hello
+from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS
 from litefs_django._litefs.raft.rules.state import SetClusterId, encode
 from litefs_django._litefs.replication.connection import accept
@@ -110,16 +110,13 @@ def test_member_cannot_run_code(member: Member, tmp_path: Path) -> None:
     assert not path.exists()
 
 
-@pytest.mark.parametrize("oldest", [VERSION, VERSION + 1])
-def test_later_release(member: Member, oldest: int) -> None:
-    """A later release may add fields. It sends the oldest version that it supports."""
+def test_later_release(member: Member) -> None:
+    """A later release of the same wire version may add fields."""
     with closing(Leader(member)) as leader:
-        hello = {**asdict(leader._hello), "version": VERSION + 1, "oldest_version": oldest, "new": True}
-        leader.send(json.dumps(hello).encode())
-        if oldest == VERSION:
-            wait_until(lambda: "web2" in member.status()["reachable"], "it is accepted", context=member.log.read_text)
-        else:
-            wait_until(lambda: "Refused web2" in member.log.read_text(), "it is refused", context=member.log.read_text)
+        leader.send(json.dumps({**asdict(leader._hello), "new": True}).encode())
+        leader.append(prevLogIdx=1, prevLogTerm=0, entries=[(encode(SetClusterId(cluster_id="LFSC1")), 2, 9)])
+        wait_until(lambda: member.status()["cluster_id"], "it is accepted", context=member.log.read_text)
+        assert "web2" in member.status()["reachable"]
     assert "invalid message" not in member.log.read_text()
 
 

@@ -25,6 +25,7 @@ OURS = Hello(nodes=NODES, member_list=MEMBERS, ttl=3.0, cluster_id="LFSC1", term
         ({"nodes": ["web1"]}, ""),
         ({"nodes": ["web1"], "member_list": NO_MEMBERS}, ""),
         ({"ttl": 2.5}, 'LITEFS["LEASE_TTL"] is 2.5 s on web2, but 3 s on web1'),
+        ({"fixed_primary": "web2"}, """LITEFS["PRIMARY"] is 'web2' on web2, but not set on web1"""),
         ({"cluster_id": "LFSC2"}, "web2 belongs to the LiteFS cluster LFSC2, but web1 to LFSC1"),
     ],
 )
@@ -48,7 +49,7 @@ def test_format_has_not_changed() -> None:
     text = (
         '{"nodes": ["web1", "web2", "web3"], "member_list": {"names": ["web1", "web2"], "term": 0, "version": 1}, '
         '"ttl": 3.0, "cluster_id": "LFSC1", "term": 0, "has_vote_record": true, "positions": {"db": 7}, "grants": 2, '
-        '"unawaited": [], "copies": {"db": "07/ab"}, "version": 2, "oldest_version": 2, "type": "hello"}'
+        '"unawaited": [], "copies": {"db": "07/ab"}, "version": 3, "oldest_version": 3, "type": "hello"}'
     )
     hello = replace(OURS, positions={"db": 7}, grants=2, copies={"db": "07/ab"})
     assert json.loads(text).items() <= json.loads(json.dumps(asdict(hello))).items()

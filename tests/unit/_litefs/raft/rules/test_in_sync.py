@@ -42,7 +42,6 @@ def test_the_search_notices_each_mistake(mistake: str) -> None:
 
 
 def test_who_may_become_the_primary() -> None:
-    assert NO_RECORD.allows("web3", None), "a new cluster"
     assert RECORD.allows("web1", at(5))
     assert RECORD.allows("web2", at(7, "c"))
     assert not RECORD.allows("web2", at(4)), "its disk was restored from an older copy"
@@ -124,7 +123,6 @@ def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path
     member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
     new = replace(member.hello(), in_sync=NO_RECORD, member_list=MemberList(names=names, version=1))
     member.on_hello("web2", new)
-    assert member.reports.missing_members == [], "a new cluster"
     member.reports.stored_record = replace(RECORD, stored_by=names)
     assert member.reports.missing_members == ["web2", "web3"]
     newer = replace(RECORD, version=4, stored_by=names)
@@ -134,15 +132,27 @@ def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path
     assert member.reports.find_storing(NO_RECORD) == names
 
 
-def test_without_a_record_a_node_that_is_too_old_may_have_the_newest_data(tmp_path: Path) -> None:
+@pytest.mark.parametrize("fixed_primary", [None, "web1"])
+def test_the_first_election_waits_for_all_nodes(tmp_path: Path, fixed_primary: str | None) -> None:
+    """Without a record, any node may have the newest data."""
     names = ("web1", "web2", "web3")
-    member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
+    member = LocalMember("web1", names, ttl=3.0, directory=tmp_path, fixed_primary=fixed_primary)
     hello = replace(member.hello(), member_list=MemberList(names=names, version=1))
     member.on_hello("web2", hello)
-    member.on_too_old("web3", hello)
+    assert member.reports.is_first_election
+    assert member.reports.missing_members == ["web3"]
+    member.on_other_version("web3", hello)
     assert member.reports.missing_members == ["web3"]
     member.on_hello("web3", hello)
     assert member.reports.missing_members == [], "it has returned with an upgrade"
+    member.on_hello("web3", replace(hello, in_sync=RECORD))
+    assert not member.reports.is_first_election
+
+
+def test_bootstrap_waits_for_no_node(tmp_path: Path) -> None:
+    member = LocalMember("web1", ("web1", "web2"), ttl=3.0, directory=tmp_path, is_bootstrap=True, fixed_primary="web1")
+    assert not member.reports.is_first_election
+    assert member.reports.missing_members == []
 
 
 def test_file_survives_a_restart(tmp_path: Path) -> None:

@@ -47,14 +47,13 @@ def primary(monkeypatch: pytest.MonkeyPatch) -> Primary:
     return Primary(monkeypatch)
 
 
-@pytest.mark.parametrize(("defect", "has_relay"), [(Defect.SERVER_FAILS, True), (Defect.DISK_FULL, False)])
-def test_handovers_that_do_not_help(primary: Primary, defect: Defect, has_relay: bool) -> None:
-    primary.own, primary.survey.config.has_relay = defect, has_relay
+def test_handovers_that_do_not_help(primary: Primary) -> None:
+    primary.own = Defect.SERVER_FAILS
     assert [primary.count_handovers(seconds) for seconds in (60, 600, 6000)] == [1, 1, 1]
     assert primary.count_handovers(10) == 1
     primary.own = Defect.NONE
     assert primary.count_handovers(310) == 0
-    primary.own = defect
+    primary.own = Defect.SERVER_FAILS
     assert primary.count_handovers(10) == 1
 
 

@@ -21,13 +21,12 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
         ("b handoff a b a", [""]),
         ("b stops c b a", [""]),
         ("b c", []),
-        ("hanging handoff a", ["application not responding"]),
     ],
 )
 def test_unplanned_changes(monkeypatch: pytest.MonkeyPatch, events: str, reasons: list[str]) -> None:
     now = handoff_at = 0.0
     monkeypatch.setattr(history, "time", Mock(monotonic=lambda: now))
-    changes = history.PrimaryHistory("a", lambda: ["hanging"])
+    changes = history.PrimaryHistory("a")
     for event in events.split():
         if event == "handoff":
             handoff_at = now

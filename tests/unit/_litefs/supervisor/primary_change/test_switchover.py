@@ -13,19 +13,22 @@ from contextlib import closing
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.switchover import Switchover, SwitchoverTimeouts
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from litefs_django._litefs.unfinished_requests import Kind, RunningRequest
 from tests.support.local_server import LocalServer
-from tests.support.machine import wait_until
+from tests.support.machine import SECRET, wait_until
 
 # Short where a test waits for the timeout.
 TIMEOUTS = SwitchoverTimeouts(answer=60.0, connect=0.2, catch_up=0.2, rest=0.2, leave=0.4, arrive=0.2)
@@ -88,18 +91,19 @@ class Attempt:
             data_path=run_path,
             run_path=run_path,
             urls={fake.name: fake.url for fake in two},
-            identity=None,
-            lease=None,
+            identity=issue("web1", (SECRET,)),
+            lease=Mock(),
             directory_locks=(),
             settings={},
             databases=("db",),
         )
         self.commit_locks = CommitLocks(run_path, config.databases)
         unfinished_requests.create_file(run_path)
+        ReceivedFileWriter(run_path).begin(0)
         self.progress: list[str] = []
         self.is_canceled = False
         self.switchover = Switchover(
-            config, "web2", self.commit_locks, TIMEOUTS, self.progress.append, lambda: self.is_canceled
+            config, "web2", self.commit_locks, TIMEOUTS, self.progress.append, lambda: self.is_canceled, Mock()
         )
         self._commit_lock = FileLock(commit_lock_path(run_path, "db"))
 

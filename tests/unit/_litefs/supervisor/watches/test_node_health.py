@@ -20,7 +20,7 @@ from tests.support.machine import free_ports, unresponsive_url
 def make_health(path: Path, url: str, litefs: Mock, received: ReceivedFileWriter | None = None) -> NodeHealth:
     config = Mock(others=["b"], databases=[], applications={}, data_path=path, peers=Peers(dict.fromkeys("ab", url)))
     config.name = "a"
-    return NodeHealth(config, litefs, Mock(), received, Mock())
+    return NodeHealth(config, litefs, Mock(), received or ReceivedFileWriter(path), Mock())
 
 
 @pytest.mark.parametrize(
