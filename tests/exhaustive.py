@@ -53,13 +53,11 @@ ORACLE = "tests/unit/server/test_oracle.py"
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
 BURSTS = (f"{ORACLE}::test_long_computations", f"{ORACLE}::test_same_responses")
 DIRECTORIES_LIKE_A_DISK = "tests/cluster/directories/test_like_a_disk.py"
-FILES_LIKE_A_DISK = "tests/unit/files/test_like_a_disk.py"
 POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 FIRST_YEAR = "test_first_year.py::test_first_year"
 REPLACEMENTS = "test_three_machines.py::test_replacing_the_primary"
 STOPPED_UPGRADES = "test_upgrade.py::test_upgrade_with_all_nodes_stopped"
-RESCUED_FILES = "test_upgrade.py::test_files_are_rescued"
 
 # CI runs these only on the newest Django, apart from `near_django` in tox.ini.
 ALSO_ON_OLDEST = [
@@ -100,10 +98,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_interruptions.py", "test_large.py"),
     ],
     "machines: upgrades and installing": [
-        on_machines("test_upgrade.py", "test_installing.py", without=(RESCUED_FILES, STOPPED_UPGRADES)),
-    ],
-    "machines: rescued files": [
-        on_machines(RESCUED_FILES),
+        on_machines("test_upgrade.py", "test_installing.py", without=(STOPPED_UPGRADES,)),
     ],
     "machines: the first year": [
         on_machines(FIRST_YEAR),
@@ -133,13 +128,13 @@ PARTS: dict[str, list[Tests | Program]] = {
         Program("oldest", ["-n", "0", ORACLE]),
     ],
     "generated calls on files": [
-        Tests("tests", [DIRECTORIES_LIKE_A_DISK, FILES_LIKE_A_DISK], workers=2),
+        Tests("tests", [DIRECTORIES_LIKE_A_DISK]),
     ],
     "machines: a recovery and other systems": [
         on_machines("test_first_year.py", without=(FIRST_YEAR,)),
     ],
     "unit tests and LiteFS alone": [
-        Tests("tests", ["tests/unit", "tests/mount"], without=(*BURSTS, FILES_LIKE_A_DISK), workers=3),
+        Tests("tests", ["tests/unit", "tests/mount"], without=BURSTS, workers=3),
     ],
     "other programs and the package": [
         Tests("tests", ["tests/system/programs"], workers=3),

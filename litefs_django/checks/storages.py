@@ -1,7 +1,4 @@
-"""Finds a site's file fields, and the storages that keep their files on the disk.
-
-A worker of an earlier release may import this module late, so it imports nothing from this package.
-"""
+"""Finds a site's file fields, and the storages that keep their files on the disk."""
 
 from __future__ import annotations
 

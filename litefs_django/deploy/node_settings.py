@@ -16,9 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from litefs_django.deploy import layout
 
 ENGINE = "litefs_django.db.backends.sqlite3"
-STORAGE = "litefs_django.files.deployed_storage.DeployedStorage"
 SHARED_STORAGE = "litefs_django.files.shared_storage.SharedStorage"
 MEDIA = "MEDIA_ROOT"  # the name of that shared directory
+_DEFAULT_MEDIA_ROOT = "litefs_media"  # beside manage.py
 _URLCONF = "litefs_django.files.deployed_urls"
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 _SHARED_STATIC = "litefs_django.deploy.on_machine.shared_static.SharedStaticFiles"
@@ -35,14 +35,22 @@ HTTPS = {
 }
 
 
-def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str], uploads: str = "database") -> None:
+def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str], uploads: str | None = None) -> None:
     """Change the `globals()` of a module that has the site's settings and LITEFS_DEPLOY.
 
     `databases` has the file name for each alias that LiteFS replicates. So a change of NAME in the site's own settings
-    cannot leave the machines with an empty database. `uploads` is "directory" if the machines share MEDIA_ROOT.
+    cannot leave the machines with an empty database.
+
+    The machines share MEDIA_ROOT if the default storage is Django's own. With `uploads="directory"`, they also share
+    it for another storage.
     """
+    if uploads not in (None, "directory"):
+        raise ImproperlyConfigured(
+            f'Remove uploads="{uploads}" from the call of configure_machine(). Unless the site has a storage of its '
+            "own, the next deploy then moves its uploads into a shared MEDIA_ROOT. Each URL stays valid."
+        )
     deploy = settings["LITEFS_DEPLOY"]
-    configure_node(settings, databases, uploads)
+    configure_node(settings, databases, shares_media=uploads == "directory" or _has_django_storage(settings))
     settings |= HTTPS | {
         "SECRET_KEY": os.environ["SECRET_KEY"],
         "ALLOWED_HOSTS": deploy["DOMAINS"],
@@ -72,7 +80,7 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
     litefs["LITEFS_YML"] = {**own, "lease": lease}
 
 
-def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploads: str = "database") -> None:
+def configure_node(settings: dict[str, Any], databases: Mapping[str, str], *, shares_media: bool) -> None:
     """Make the changes that the machines and the local cluster share. The site's own objects stay as they are."""
     settings["DEBUG"] = False
     settings["DATABASES"] = dict(settings.get("DATABASES", {}))
@@ -81,18 +89,16 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploa
     middleware = list(settings.get("MIDDLEWARE", ()))
     settings["MIDDLEWARE"] = middleware if MIDDLEWARE in middleware else [MIDDLEWARE, *middleware]
     _install(settings, "litefs_django")
-    if uploads not in ("database", "directory"):
-        raise ImproperlyConfigured(f'configure_machine(): uploads is {uploads!r}. Write "directory" or "database".')
     litefs = {key: value for key, value in settings.get("LITEFS", {}).items() if key not in OF_THE_NODES}
     settings["LITEFS"] = litefs | {
         "LEADER_ELECTION": "raft",
         "NODE": os.environ["NODE"],
         "SECRET": os.environ["LITEFS_SECRET"],
     }
-    shares_media = uploads == "directory" and bool(settings.get("MEDIA_ROOT"))
+    settings["STORAGES"] = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
+    if shares_media and not settings.get("MEDIA_ROOT"):
+        settings["MEDIA_ROOT"] = os.path.abspath(_DEFAULT_MEDIA_ROOT)
     share_directories(settings, media_root=shares_media)
-    if not shares_media:  # otherwise, `share_directories` has done this
-        _store_uploads(settings, shares_media=False)
 
 
 def _as_replicated(database: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -111,7 +117,7 @@ def like(original: object, path: str) -> str | Path:
 def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> None:
     """Let the nodes mount LITEFS_DEPLOY["SHARED_DIRECTORIES"], and MEDIA_ROOT if `media_root` is True.
 
-    A hint adds this call to a settings file that lacks `configure_machine`, or that replaces the default storage.
+    A hint adds this call to a settings file whose default storage keeps its files in MEDIA_ROOT.
     """
     settings["LITEFS_SHARES_MEDIA_ROOT"] = media_root
     middleware = [name for name in settings.get("MIDDLEWARE", ()) if name != _SHARED_STATIC]
@@ -123,7 +129,7 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
     if settings.get("FILE_UPLOAD_TEMP_DIR") and _is_shared(settings, settings["FILE_UPLOAD_TEMP_DIR"]):
         settings["FILE_UPLOAD_TEMP_DIR"] = None
     if media_root:
-        _store_uploads(settings, shares_media=True)
+        _serve_uploads(settings)
 
 
 def shared_directories(settings: Mapping[str, Any]) -> dict[str, str]:
@@ -159,33 +165,31 @@ class _SharedDirectories(Mapping[str, str]):
         return len(shared_directories(self._settings))
 
 
-def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
-    """Give Django's own storage signed URLs. Without a shared MEDIA_ROOT, its files go into the database."""
-    storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
-    settings["STORAGES"] = storages
-    if storages["default"]["BACKEND"] == global_settings.STORAGES["default"]["BACKEND"]:
-        _replace_storage(settings, shares_media=shares_media)
-    elif not shares_media:
-        # The site has its own storage, and no MEDIA_ROOT that our views would serve.
-        return
+def _has_django_storage(settings: Mapping[str, Any]) -> bool:
+    """Return True if the default storage is Django's FileSystemStorage itself."""
+    default = global_settings.STORAGES["default"]
+    return bool(settings.get("STORAGES", {}).get("default", default)["BACKEND"] == default["BACKEND"])
+
+
+def _serve_uploads(settings: dict[str, Any]) -> None:
+    """Serve the shared MEDIA_ROOT, and give Django's own storage signed URLs."""
+    if _has_django_storage(settings):
+        _replace_storage(settings)
     _install(settings, "litefs_django.files")
     if settings["ROOT_URLCONF"] != _URLCONF:
         settings |= {"SITE_URLCONF": settings["ROOT_URLCONF"], "ROOT_URLCONF": _URLCONF}
 
 
-def _replace_storage(settings: dict[str, Any], *, shares_media: bool) -> None:
+def _replace_storage(settings: dict[str, Any]) -> None:
     """Replace the default storage by one of this app, also for the packages that would bypass it."""
-    storages = settings["STORAGES"]
-    backend = SHARED_STORAGE if shares_media else STORAGE
-    if shares_media:
-        storages["default"] = {**storages["default"], "BACKEND": backend}
-    else:
-        storages["default"] = {"BACKEND": backend}  # without the OPTIONS, which are for a directory
+    storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
+    storages["default"] = {**storages["default"], "BACKEND": SHARED_STORAGE}
+    settings["STORAGES"] = storages
     if _is_installed(settings, "wagtail.documents"):
         settings["WAGTAILDOCS_SERVE_METHOD"] = "serve_view"  # checks each visitor's permission
-    has_own_place = shares_media and settings.get("THUMBNAIL_MEDIA_ROOT")
+    has_own_place = settings.get("THUMBNAIL_MEDIA_ROOT")
     if _is_installed(settings, "easy_thumbnails") and not has_own_place:  # it does not use the default storage
-        storages.setdefault("easy_thumbnails", {"BACKEND": backend})
+        storages.setdefault("easy_thumbnails", {"BACKEND": SHARED_STORAGE})
 
 
 def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:

@@ -69,11 +69,10 @@ class _Batch:
         self._files: list[_SmallFile] = []
         self._size = 0
         self._max_size = store.part_size()
-        self._is_possible = True  # False once the primary has turned out to lack `Changes.add_files`
 
     def add(self, name: str, path: str) -> bool:
         """Add a file, and save the batch if it is full. Return False if this is not an ordinary small file."""
-        if not self._is_possible or _is_reserved(name):
+        if _is_reserved(name):
             return False
         try:
             status = os.lstat(path)
@@ -103,8 +102,6 @@ class _Batch:
         if missing and not has_used_name:
             try:
                 self._store.add_files([file.new for file in missing], b"".join(file.content for file in missing))
-            except AttributeError:  # the primary has format 7
-                self._is_possible = False
             except OSError as error:
                 if error.errno in _OF_THE_CLUSTER:
                     raise

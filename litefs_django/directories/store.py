@@ -162,7 +162,7 @@ class Store:
         return entry._replace(content=content)
 
     def add_files(self, files: Sequence[NewFile], data: bytes) -> None:
-        """Call `Changes.add_files`. Raise AttributeError if the primary has format 7, which lacks that method."""
+        """Call `Changes.add_files`."""
         outcome = self._call("add_files", [files], lambda: data)
         self._announce(outcome, [file.path for file in files])
 

@@ -154,7 +154,7 @@ memory() {
 }
 
 release_facts() {
-    local path current started served formats=() stored=() usable=()
+    local path current started formats=() stored=() usable=()
     current=$(link_name "$SITE/current")
     started=$(link_name "$RUN/started")
     for path in "$SITE"/releases/*; do
@@ -170,8 +170,6 @@ release_facts() {
     echo "current=$current"
     echo "started=$started"
     echo "previous=$(link_name "$SITE/previous")"
-    served=$(content "$SITE/unswitched")
-    [ ! -e "$SITE/releases/${served:-$current}/files.json" ] || echo "keeps_files=yes"
     path=$SITE/releases/$started
     [ ! -e "$path/lease_ttl" ] || [ ! -e "$SITE/current/lease_ttl" ] || cmp -s "$path/lease_ttl" "$SITE/current/lease_ttl" ||
         echo "other_lease=yes"
@@ -244,7 +242,6 @@ pass_second() {
     echo "$second"
 }
 
-installed_at() { stat --format=%Y "$SITE/releases/$1/installed"; }
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() {
@@ -252,7 +249,7 @@ recent_log() {
 }
 
 # status ID: prints the JSON of this release's litefs_status. The node answers sooner, if it has the same settings,
-# secret and packages. Witnesses lack the socket, and so do machine format 9 and older.
+# secret and packages. Witnesses lack the socket.
 status() {
     local started answer
     started=$SITE/releases/$(link_name "$RUN/started")
@@ -414,7 +411,6 @@ install_time_zones() {
 copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec sed -i '' {} +; }
 
 # Requirements can have passwords, which also reach the virtual environments.
-# Machine format 6 and older let all users read both.
 protect_requirements() {
     local path paths=()
     for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
@@ -452,8 +448,6 @@ install_release() {
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
     chgrp litefs-site "$release/environment"
-    # Machine format 6 and older have left such links. An error in another release must not stop this one.
-    copy_linked_static "$SITE"/releases/*/static 2> /dev/null || true
     protect_requirements
     chmod 750 "$release/site"
     chown -R litefs-site: "$release/site" "$release/static"
@@ -480,14 +474,7 @@ install_venv() {
     [ ! -e "$2.installed" ] || ! has_python "$2" || return 0
     rm -rf "$2.installed" "$2"
     install -d -o litefs-site -g litefs-site "$2"
-    if grep -qs PIP_BUILD_CONSTRAINT "$1/install"; then
-        quietly "$1/run" "$1/install" "$2"
-    elif ! "$1/run" "$1/install" "$2" &> /dev/null < /dev/null; then
-        # A site's copy of the script of machine format 6 builds PySyncObj with the newest setuptools
-        # (see templates/install).
-        write "$1/build-constraints.txt" <<< 'setuptools<78'
-        quietly "$1/run" env PIP_{,BUILD_}CONSTRAINT="$1/build-constraints.txt" "$1/install" "$2"
-    fi
+    quietly "$1/run" "$1/install" "$2"
     sync --file-system "$2"
     touch "$2.installed"
 }
@@ -882,6 +869,12 @@ import_restored() {
     done
 }
 
+# import_restored_with_uploads ID FILE...: also moves the uploads in these databases into the shared directory.
+import_restored_with_uploads() {
+    import_restored "$@" || return
+    run "$1" python manage.py litefs_deploy --task=move_uploads <<< '{}' > /dev/null
+}
+
 # export_databases ID FILE...: copies these databases with a release that can open the mount.
 export_databases() {
     local file
@@ -1000,12 +993,17 @@ end_hold() { rm -f "$DEPLOY"/hold-*; }
 # The site's files (on_machine/site_files/DESIGN.md)
 
 # install_site_files < ZIP FILE
-install_site_files() {
-    local archive
-    write "$DEPLOY/site-files.pyz"
-    # Without a list of its files, a release is compared with its archive. The site can read all its content anyway.
-    for archive in "$SITE"/releases/*/archive.tar.gz; do
-        [[ ! -e $archive || -e ${archive%/*}/files.json ]] || { chgrp litefs-site "$archive"; chmod 640 "$archive"; }
+install_site_files() { write "$DEPLOY/site-files.pyz"; }
+
+# Gives each release of machine format 3 its list of files. The site can read all content of the archive anyway.
+add_file_lists() {
+    local release files
+    for release in "$SITE"/releases/*; do
+        [[ -e $release/archive.tar.gz && ! -e $release/files.json && ! -e $release/unused ]] || continue
+        chgrp litefs-site "$release/archive.tar.gz"
+        chmod 640 "$release/archive.tar.gz"
+        files=$(site_files derive_list "${release##*/}")
+        write "$release/files.json" -m 640 -g litefs-site <<< "$files"
     done
 }
 
@@ -1019,11 +1017,10 @@ link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.js
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
 or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
 print_survey() { local found; found=$(site_files survey "$("$SITE/current/run" pwd)") && echo "survey=$found"; }
-# This needs no lock, so the program comes from the release. An older one lacks the command.
+# This needs no lock, so the program comes from the release.
 unshared_files() {
     "$SITE/current/run" python -m litefs_django.deploy.on_machine.site_files "$SITE" "$STATE" unshared 2> /dev/null || true
 }
-survey() { or_warn "The files of earlier releases were not listed or imported." print_survey; }
 
 # The release disappears in one step, because in half a release the site's files cannot be told from the others.
 remove_release() {
@@ -1053,7 +1050,7 @@ clean() {
         or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections
     fi
     sync_disks
-    survey
+    or_warn "The files of earlier releases were not listed." print_survey
 }
 
 # send_copies ID: prints a tar of what the task copy_all has made, and of DIRECTORIES.
@@ -1079,14 +1076,6 @@ import_directories() {
     site_files receive "$STATE/imported"
     run "$1" rm -rf "$STATE/imported"
     sync --file-system "$STATE"
-}
-
-# import_uploads ID < TAR. After an error, too, the copy must not fill the disk.
-import_uploads() {
-    local status=0
-    unpack "$1" && run "$1" python manage.py litefs_deploy --task=import_uploads <<< "{\"state\": \"$STATE\"}" || status=$?
-    run "$1" rm -rf "$STATE/imported"
-    return "$status"
 }
 
 # import_data ID ALIAS < DATABASE, or import_data ID < TAR OF UPLOADS

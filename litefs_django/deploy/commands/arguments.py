@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from django.core.management import get_commands
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django.deploy.common.old_flags import DEPLOY, flag_for, word_for
+from litefs_django.deploy.common.intent import DEPLOY
 
 
 class Option(NamedTuple):
@@ -74,7 +74,6 @@ SUBCOMMANDS = {
     "restore": Subcommand("Return the site to a moment of its backup.", _MOMENT, options=_GOING_BACK),
     "download": Subcommand("Get the databases and the uploads.", _PATH),
     "shrink": Subcommand("Return a database's unused space to the disks.", _ALIAS),
-    "move-uploads": Subcommand("Deploy, and move the uploads into a shared MEDIA_ROOT."),
     "secret-key": Subcommand("Print the site's SECRET_KEY."),
     "get-secrets": Subcommand("Write a lost .env.production again."),
     "stop": Subcommand("Stop a node.", _NODE),
@@ -117,7 +116,7 @@ def quoted(word: str) -> str:
 
 
 class Parser(CommandParser):
-    """Parses a deploy and the old flags, and passes a subcommand on. `base` has Django's options, but no --help.
+    """Parses a deploy, and passes a subcommand on. `base` has Django's options, but no --help.
 
     The first word is a subcommand or a DOMAIN. The subparsers of argparse cannot share their place with another
     argument, so this class finds that word, and then chooses an ordinary parser.
@@ -133,13 +132,13 @@ class Parser(CommandParser):
             called_from_command_line=base.called_from_command_line,
             parents=[base],
             add_help=False,
+            allow_abbrev=False,  # a mistyped subcommand, like --update, must not start a deploy
         )
         self._base = base
         self.set_defaults(subcommand=DEPLOY)
         self.add_argument("--task", help=SUPPRESS)
         _add_options(self, DEPLOY)
         _add_first_arguments(self)
-        _add_old_flags(self)
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         options, words = _split_at_first_word(list(args or ()))
@@ -186,8 +185,7 @@ class Parser(CommandParser):
             return
         if word in get_commands():
             self.error(f"There is no subcommand {word!r}. To run it on the primary: `litefs_deploy manage {word}`")
-        # It may be an old flag without its dashes.
-        meant = "rollback" if word == "revert" else word_for(f"--{word}")
+        meant = "rollback" if word == "revert" else word
         if close := get_close_matches(meant.lower(), SUBCOMMANDS, n=1):
             self.error(f"There is no subcommand {word!r}. Did you mean `litefs_deploy {close[0]}`?")
         _, machines = _split_at_first_word(rest)
@@ -205,9 +203,6 @@ def _split_at_first_word(arguments: list[str]) -> tuple[list[str], list[str]]:
             break
         if _may_mean(option, _OPTIONS_WITH_VALUE):
             index += 1
-        elif _may_mean(option, map(flag_for, SUBCOMMANDS)):
-            # All that follows an old flag belongs to it.
-            return arguments, []
     return arguments[:index], arguments[index:]
 
 
@@ -217,16 +212,14 @@ def _may_mean(option: str, names: Iterable[str]) -> bool:
 
 
 def _add_options(parser: ArgumentParser, word: str) -> None:
-    """Add the options of a subcommand. A deploy's parser also gets the others, hidden, for use with an old flag."""
+    """Add the options of a subcommand, or of a deploy."""
     parser.epilog = "Django's options, such as --settings and --verbosity, work too."
     parser.add_argument("-h", "--help", action="help", help=SUPPRESS)
-    own = _options_of(word)
-    for option in OPTIONS if word == DEPLOY else own:
-        text = option.help if option in own else SUPPRESS
+    for option in _options_of(word):
         if option.metavar:
-            parser.add_argument(option.name, metavar=option.metavar, help=text)
+            parser.add_argument(option.name, metavar=option.metavar, help=option.help)
         else:
-            parser.add_argument(option.name, action="store_true", help=text)
+            parser.add_argument(option.name, action="store_true", help=option.help)
     parser.add_argument("--deployment", metavar="NAME", help="Like staging. Default: production.")
     parser.add_argument("--noinput", "--no-input", action="store_false", dest="interactive", help="Do not ask.")
 
@@ -248,46 +241,13 @@ def _add_first_arguments(parser: ArgumentParser) -> None:
     add("--copy-data", action=BooleanOptionalAction, help="Start with this computer's data and uploads. Default: ask.")
 
 
-def _add_old_flags(parser: ArgumentParser) -> None:
-    for word, subcommand in SUBCOMMANDS.items():
-        if subcommand.value is None:
-            parser.add_argument(flag_for(word), action="store_true", help=SUPPRESS)
-        else:
-            nargs: Any = subcommand.value.nargs
-            const = "" if nargs == "?" else None
-            parser.add_argument(flag_for(word), nargs=nargs, const=const, help=SUPPRESS)
+def refuse_foreign_options(options: Mapping[str, Any]) -> None:
+    """Raise CommandError for an option that the subcommand would ignore.
 
-
-def normalize_options(parsed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with an old flag replaced by its subcommand. Raise CommandError if they do not fit together.
-
-    The parser cannot do this, because `call_command("litefs_deploy", status=True)` adds its keywords after parsing.
+    The parser cannot do this, because `call_command()` adds its keywords, such as `dry_run=True`, after parsing.
     """
-    options = dict(parsed)
-    words = []
-    for word, subcommand in SUBCOMMANDS.items():
-        given = options.pop(_dest(flag_for(word)))
-        has_flag = given not in (None, False)
-        if has_flag or word == parsed["subcommand"]:
-            words.append(word)
-        if has_flag and subcommand.value:
-            options[subcommand.value.dest] = given
-    if len(words) > 1:
-        raise CommandError(f"{quoted(words[0])} and {quoted(words[1])} cannot be combined. Use one after the other.")
-    options["subcommand"] = words[0] if words else DEPLOY
-    _refuse_foreign_options(options)
-    return options
-
-
-def _refuse_foreign_options(options: Mapping[str, Any]) -> None:
-    for option in OPTIONS:
-        value = options[_dest(option.name)]
-        is_given = value is not None if option.metavar else bool(value)
-        # Scripts for machine format 6 may pass --replace-secrets with each flag.
-        if is_given and option not in (*_options_of(options["subcommand"]), _REPLACE_SECRETS):
+    for option in _options_of(DEPLOY):
+        is_given = options[option.name.removeprefix("--").replace("-", "_")]
+        if is_given and option not in _options_of(options["subcommand"]):
             owners = [quoted(word) for word in (DEPLOY, *SUBCOMMANDS) if option in _options_of(word)]
             raise CommandError(f"{option.name} is only for {' and '.join(owners)}.")
-
-
-def _dest(name: str) -> str:
-    return name.removeprefix("--").replace("-", "_")

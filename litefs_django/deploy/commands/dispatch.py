@@ -36,7 +36,7 @@ from litefs_django.deploy.commands.dry_run import plan_restore, plan_rollback, p
 from litefs_django.deploy.commands.interruption import Terminated, describe_interruption, interrupting_on_sigterm
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common import tracebacks
-from litefs_django.deploy.common.old_flags import DEPLOY
+from litefs_django.deploy.common.intent import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.project.first_settings import FirstArguments
@@ -201,7 +201,6 @@ FUNCTIONS: dict[str, Callable[..., None]] = {
     "restore": _restore,
     "download": _download,
     "shrink": partial(_maintain, maintenance.shrink),
-    "move-uploads": shipping.move_uploads,
     "secret-key": getting_secrets.print_secret_key,
     "get-secrets": getting_secrets.get_secrets,
     "stop": _stop,

@@ -17,7 +17,6 @@ from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import read_settings
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.project.loading import Loader
@@ -27,7 +26,6 @@ from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, r
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 
 _NO_WAIT = "Writes: continue during the switch."
-_ALL_ALIASES = ""  # a key of `applied`, in review/pending.py
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +34,7 @@ class _State:
 
     applied: dict[str, list[list[str]]]  # the app and the name of each migration, by alias
     time_zone: str
-    has_backup: bool | None = None  # None if unknown
+    has_backup: bool
 
 
 def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None:
@@ -61,7 +59,7 @@ def plan_deploy(
     except DeployError:  # this deploy may repair a release that does not load
         state = None
     if state is None:
-        yield "Migrations and writes: unknown, because no primary can load the deployed release."
+        yield "Migrations and writes: unknown, because no primary can report the applied migrations."
     else:
         result = loader.find_pending(applied=state.applied)
         pending = from_json(trying.Rehearsal, result)
@@ -138,7 +136,7 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
     state = _read_state(restore.primary)
     zone = ZoneInfo(state.time_zone)
     moment = format_moment(parse_moment(restore.moment, "restore", local=zone).timestamp(), zone)
-    if state.has_backup is False:
+    if not state.has_backup:
         raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
     yield f"Data: as of {moment}. {restore.primary.name} keeps a copy of the present data."
     yield IN_THE_DATA
@@ -187,10 +185,4 @@ def _lease_ttl(machine: Machine, release: str) -> str:
 
 
 def _read_state(primary: Machine) -> _State:
-    current = primary.facts.current
-    if not primary.facts.is_older(current, machine_format=11):
-        return from_json(_State, primary.ask_task(current, "read_state"))
-    # Machine format 10 and older lack that task. A release that has served has applied all its migrations.
-    applied = [name.split(".", 1) for name in primary.ask_task(current, "known_migrations")]
-    (time_zone,) = read_settings(primary, current, "TIME_ZONE")
-    return _State(applied={_ALL_ALIASES: applied}, time_zone=time_zone)
+    return from_json(_State, primary.ask_task(primary.facts.current, "read_state"))

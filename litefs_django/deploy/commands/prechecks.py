@@ -69,7 +69,7 @@ def _check_names(cluster: Cluster, clearance: Clearance) -> None:
             continue
         problem = f'LITEFS_DEPLOY["MACHINES"]: {machine.name!r} is also the name of a file in each release.'
         if machine.facts.current:
-            # Machine format 6 and older could deploy some of these names.
+            # A deployed machine cannot change its name, so a refusal would stop each deploy.
             clearance.lasting.append(f"{problem} Add a machine with another name, and remove this one.")
         else:
             clearance.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
@@ -209,10 +209,7 @@ def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Seque
     warnings = [finding for finding in findings if finding not in stopping]
     clearance.warnings.extend(map(str, warnings))
     clearance.needs_env_file = any(finding.needs_env_file for finding in warnings)
-    # The upgrade from machine format 3 must go through: until then, each deploy with it deletes the site's files.
-    if any(node.facts.generation and not node.facts.keeps_files for node in deployment.cluster.machines):
-        clearance.lasting += [f"{found}\n\tLater deploys stop until you fix or silence this." for found in stopping]
-    elif stopping:
+    if stopping:
         refusals.add(*map(str, stopping), needs_settings_file=True)
         refusals.preface = "The checks have found problems."
         if example := next((finding for finding in stopping if finding.can_be_silenced), None):

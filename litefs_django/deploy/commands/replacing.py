@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from litefs_django.deploy.commands.deployment import Deployment
-from litefs_django.deploy.common.old_flags import DEPLOY
+from litefs_django.deploy.common.intent import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health, preflight

@@ -18,7 +18,7 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.history import History
-from litefs_django.deploy.rollout.moving_uploads import UploadMove, hidden_directories
+from litefs_django.deploy.rollout.moving_uploads import check_uploads, hidden_directories
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.rollback import WayBack
@@ -32,7 +32,6 @@ class _Copies:
     moment: str  # with its date and its time zone
     files: Sequence[str]  # the paths on the mount that the copies will replace
     lines: Sequence[str]  # about each database, for the owner
-    can_try: bool = False  # machine format 10 cannot try migrations on the copies
 
 
 class Restore:
@@ -90,12 +89,11 @@ class Restore:
     def run(self, *, replaces_secrets: bool) -> None:
         """Replace the data, unless an earlier run has, and bring all machines to the release that fits it."""
         cluster = self._cluster
-        is_continued = self.needs_only_switch
-        switch = self._switch_again() if is_continued else self._replace_data(replaces_secrets=replaces_secrets)
+        if self.needs_only_switch:
+            switch = self._switch_again()
+        else:
+            switch = self._replace_data(replaces_secrets=replaces_secrets)
         release = switch.release
-        if release.shares_uploads:  # the data may be from before their move
-            # A continued run replaces no file, because the site may have written it since the switch.
-            UploadMove(cluster, self._console, release).finish(is_restored=not is_continued)
         switch.complete(cluster.running)
         cluster.each(lambda machine: machine.change("configure_public", release.id), cluster.data_nodes, may_die=True)
         record_key(cluster, self._console, release)
@@ -131,14 +129,16 @@ class Restore:
             size = int(primary.ask("size_of", str(layout.RESTORED)))
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
+            has_uploads = release.shares_uploads and check_uploads(self._cluster, release, layout.RESTORED)
         self._confirm_repetition(copies.moment)
         console.note("\n".join(copies.lines))
+        if has_uploads:
+            console.note("At that moment, the uploads were in the database. They will move into the shared directory.")
         previous = self._previous
         if not fits:
             current = release
             release, previous = self._choose_for_older_data(current)
-            if copies.can_try:
-                self._try_migrations(current, will_apply=release is current)
+            self._try_migrations(current, will_apply=release is current)
         self._confirm(release, replaces_secrets=replaces_secrets)
 
         # After an attempt that has left the primary pinned, only its moment is from before the first import.
@@ -162,7 +162,8 @@ class Restore:
                 self._record_undo()
 
         with console.step("Replacing the data, while writes wait"):
-            call = Call(("import_restored", self.current, *copies.files))
+            function = "import_restored_with_uploads" if has_uploads else "import_restored"
+            call = Call((function, self.current, *copies.files))
             console.note(change_data(self._cluster, console, self._history, primary, call, before_import))
             self._print_undo()  # now, because the site may fail with the restored data
             switch.verify()
@@ -230,18 +231,7 @@ class Restore:
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
-    if not machine.facts.is_older(release, machine_format=11):
-        return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
-    # Machine format 10 lacks that task. The check has the same exit code for any error, so the first command
-    # rules those out.
-    machine.manage_on_copies(release, layout.RESTORED, "showmigrations")
-    try:
-        machine.manage_on_copies(release, layout.RESTORED, "litefs_migrate", "--check")
-    except Unreachable:
-        raise
-    except DeployError:
-        return False
-    return True
+    return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
 
 
 def _is_too_new(machine: Machine, current: str, older: str) -> bool:

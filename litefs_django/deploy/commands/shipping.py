@@ -1,4 +1,4 @@
-"""The commands that ship this checkout: a deploy, its dry run, and `move-uploads`.
+"""The commands that ship this checkout: a deploy, and its dry run.
 
 They check the site, ask the owner, and pack the release. rollout/deploying.py then changes the machines.
 """
@@ -6,25 +6,20 @@ They check the site, ask the owner, and pack the release. rollout/deploying.py t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from datetime import UTC, datetime
 
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy.commands import dry_run, replacing
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.prechecks import run_prechecks
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.machine import names
-from litefs_django.deploy.node_settings import SHARED_STORAGE
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
-from litefs_django.deploy.project.settings_file import SettingsFile, with_shared_uploads
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.first_data import LocalData
-from litefs_django.deploy.rollout.moving_uploads import check_sharing, hidden_directories, too_old_for_sharing
+from litefs_django.deploy.rollout.moving_uploads import check_sharing, hidden_directories
 
 _ARCHIVE = "release.tar.gz"
 
@@ -57,7 +52,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         secrets = installing.cluster_secrets(cluster)
         release = _pack(deployment, clearance, checked.builder, secrets, choices)
         if clearance.deployed_release is not None:
-            check_sharing(cluster, deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
+            check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
         installing.claim_machines(cluster, secrets)
         backup = redacted(deployment.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
         rollout = Rollout(
@@ -108,21 +103,6 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     dry_run.print_plan(cluster, deployment.console, lines)
 
 
-def move_uploads(deployment: Deployment, /, *, replace_secrets: bool, **options: object) -> None:
-    """Make MEDIA_ROOT a shared directory in the settings, and deploy. That deploy moves the uploads."""
-    choices = Choices(replace_secrets=replace_secrets)
-    changed = _with_shared_uploads(deployment)
-    preflight.connect_to_deployed(deployment.cluster)
-    deployment.cluster.read_status()
-    if too_old_for_sharing(deployment.cluster):
-        deployment.console.note(
-            "The nodes are too old for shared directories. Deploying this version of litefs_django first."
-        )
-        deploy(deployment.reloaded(), choices)
-    deployment.replace_settings(changed)
-    deploy(deployment.reloaded(), choices)
-
-
 def _find_data(deployment: Deployment, checked: CheckedRelease, copies_data: bool | None) -> LocalData | None:
     """Return this computer's data, if a first deploy could copy it. Raise DeployError if the options do not fit it."""
     if deployment.cluster.newest is not None:
@@ -170,14 +150,15 @@ def _pack(
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:
-    """Like `check_sharing`, but warn instead of asking."""
+    """Like `check_sharing`, but warn instead of asking. Announce a move of the uploads."""
+    note = deployment.console.note
     if hidden := hidden_directories(deployed, release):
-        deployment.console.note(
+        note(
             f"Warning: release {release.id} does not use the shared directory {', '.join(hidden)}, so the site would "
             "lack the files in it. The deploy needs your confirmation in a terminal."
         )
-    # A release hides none of its own directories, so this asks nothing.
-    check_sharing(deployment.cluster, deployment.console, deployed=release, release=release, question="")
+    if release.shares_uploads and not deployed.shares_uploads:
+        note("If the database has uploads, the deploy moves them into the shared directory. Requests wait meanwhile.")
 
 
 def _plan_first_deploy(deployment: Deployment, data: LocalData | None, copies_data: bool | None) -> Iterator[str]:
@@ -206,32 +187,3 @@ def _print_files(deployment: Deployment, builder: ReleaseBuilder) -> None:
     files["files of the project"] = "".join(f"{name.removeprefix('site/')}\n" for name in own)
     for name, text in files.items():
         deployment.console.note(f"==> {name} <==\n{text}\n")
-
-
-def _with_shared_uploads(deployment: Deployment) -> SettingsFile:
-    """Return the settings with which the machines share MEDIA_ROOT. Raise DeployError."""
-    file = replace(deployment.file, text=with_shared_uploads(deployment.file.text))
-    _, loaded = file.load(deployment.checkout)
-    values = loaded.values
-    storage = values.get("STORAGES", {}).get("default", {})
-    backend = storage.get("BACKEND")
-    if backend == SHARED_STORAGE and {"location", "base_url"}.intersection(storage.get("OPTIONS", ())):
-        raise DeployError(
-            'STORAGES["default"]["OPTIONS"] has a location or a base_url, which would change the URLs of the '
-            "uploads. Remove them: the machines use MEDIA_ROOT and MEDIA_URL."
-        )
-    if backend == SHARED_STORAGE:
-        return file
-    if not values.get("MEDIA_ROOT"):
-        raise DeployError(
-            f"The site has no MEDIA_ROOT. Add this to {file.path.name}, above the call of configure_machine():\n"
-            '    MEDIA_ROOT = os.path.abspath("media")'
-        )
-    if not values.get(SHARES_MEDIA_ROOT):
-        raise DeployError(
-            f'{file.path.name} needs a call like configure_machine(globals(), databases=...). "Upgrade" in the '
-            "manual shows how to add it."
-        )
-    raise DeployError(
-        f'STORAGES["default"] is {backend}. The move needs Django\'s own storage there, so remove that setting.'
-    )

@@ -92,8 +92,7 @@ def _show_origins(console: Console, machines: Sequence[Machine]) -> None:
 def _describe_origin(machine: Machine, id: str) -> str:
     release = machine.read_release(id)
     if not release.packed_at:
-        # Machine format 8 and older record neither the commit nor the date.
-        return f"commit not recorded, installed {format_moment(int(machine.ask('installed_at', id)))}"
+        return "commit and date not recorded"
     packed = f"packed {format_moment(release.packed_at)}"
     if not release.commit:
         return f"no git commit, {packed}"

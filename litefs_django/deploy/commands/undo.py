@@ -36,7 +36,7 @@ def describe_undo(primary: Machine, intent: Intent, options: Sequence[str]) -> s
     arguments = {"second": intent.undo_second, "databases": intent.databases, "timeout": _BACKUP_TIMEOUT}
     try:
         found = from_json(_Check, primary.ask_task(intent.target, "check_undo", **arguments))
-    except DeployError as error:  # also for machine format 10, which lacks the task
+    except DeployError as error:
         return f"Warning: the undo of this restore was not checked. {copies} Or try: {command}\n{error}"
     if found.error:
         return (

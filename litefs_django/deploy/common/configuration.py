@@ -40,7 +40,7 @@ class DeploySettings:
     public_uploads: bool | list[str] = False
     directories: list[str] = field(default_factory=list)
     shared_directories: list[str] = field(default_factory=list)
-    include: list[str] | None = None  # None: static files and translations
+    include: list[str] = field(default_factory=list)
 
     def environment_path(self, project: Path) -> Path:
         return project / Path(self.env_file).expanduser()

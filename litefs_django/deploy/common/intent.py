@@ -9,7 +9,8 @@ from dataclasses import asdict, dataclass
 
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.json_records import from_json
-from litefs_django.deploy.common.old_flags import DEPLOY, flag_for, word_for
+
+DEPLOY = "deploy"  # the command without a subcommand; users never type this word
 
 # Messages call any other operation by its word.
 _NOUNS = {
@@ -22,7 +23,7 @@ _NOUNS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Intent:
-    """An operation. Each machine stores a copy, which all formats since 7 read. Releases are ids, or ""."""
+    """An operation. Each machine stores a copy. Releases are ids, or ""."""
 
     action: str = DEPLOY  # the word of a subcommand
     values: Sequence[str] = ()  # of that subcommand
@@ -70,14 +71,11 @@ class Intent:
     @classmethod
     def parse(cls, text: str) -> Intent | None:
         """Return the intent in a machine's file, or None if the file is empty."""
-        if not text:
-            return None
-        stored = json.loads(text)
-        return from_json(cls, stored, action=word_for(stored.get("action", "")))
+        return from_json(cls, json.loads(text)) if text else None
 
     def as_json(self) -> str:
-        """Return the content of that file. It has the action's old flag, which earlier formats expect."""
-        return json.dumps(asdict(self) | {"action": flag_for(self.action)})
+        """Return the content of that file."""
+        return json.dumps(asdict(self))
 
 
 def as_unfinished(action: str, values: Sequence[str] = (), options: Sequence[str] | None = None) -> Problem:

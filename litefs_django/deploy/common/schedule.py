@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 _ALL_DAY = re.compile(r"minutely|hourly|(\*-\*-\* +)?\*:\S+", re.IGNORECASE)
 
 
-def lacks_zone(when: str) -> bool:
+def _lacks_zone(when: str) -> bool:
     """Return True if the time depends on the zone of the machine."""
     when = when.strip()
     _, _, last_word = when.rpartition(" ")
@@ -29,7 +29,7 @@ def _is_zone(word: str) -> bool:
 
 def in_zone(when: str, zone: str) -> str:
     """Add the zone, if there is one, to a time that needs it."""
-    return f"{when.strip()} {zone}" if zone and lacks_zone(when) else when
+    return f"{when.strip()} {zone}" if zone and _lacks_zone(when) else when
 
 
 def parse_next_run(text: str) -> datetime | None:

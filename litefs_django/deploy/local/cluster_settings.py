@@ -44,11 +44,11 @@ def _configure_like_a_machine(site: dict[str, Any]) -> None:
     if _local.signs_uploads and storages.get("default", _default_storage)["BACKEND"] != _default_storage["BACKEND"]:
         site["STORAGES"] = {**storages, "default": _default_storage}  # configure_node() extends only this one
     shares_media = _local.place_of_uploads == "directory"
-    if shares_media and not site.get("MEDIA_ROOT"):
+    if shares_media and _local.needs_media_root:
         site["MEDIA_ROOT"] = _disk.own(_local.media_root)
     names = {alias: database_name(alias) for alias in _local.databases}
     own_databases = site["DATABASES"]
-    node_settings.configure_node(site, names, "directory" if shares_media else "database")
+    node_settings.configure_node(site, names, shares_media=shares_media)
     # configure_node() drops the OPTIONS of an ENGINE that it does not recognize. Here, all are SQLite's, and must stay.
     for alias, name in names.items():
         site["DATABASES"][alias] = {

@@ -17,7 +17,7 @@ from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import build, requirements
-from litefs_django._litefs.install.extras import missing_packages, pip_command
+from litefs_django._litefs.install.extras import pip_command
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.development_data import local_databases
@@ -83,7 +83,7 @@ def _check_requirements(console: Console) -> None:
         lines = "".join(f"\n- {requirement.missing}: {requirement.command}" for requirement in missing)
         raise DeployError(f"LiteFS needs FUSE, and this computer lacks:{lines}")
     servers = ["gunicorn", "uvicorn_worker"] if asgi_application() else ["gunicorn"]
-    if packages := [*missing_packages("raft"), *(name for name in servers if find_spec(name) is None)]:
+    if packages := [name for name in servers if find_spec(name) is None]:
         raise DeployError(f'The nodes need more packages, which the extra "local" has. Run: {pip_command(packages)}')
     if asgi_application() and not any(map(find_spec, ("websockets", "wsproto"))):
         console.note(f"Warning: WebSockets need another package. Run: {pip_command(['websockets'])}")

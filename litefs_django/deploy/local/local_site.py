@@ -90,20 +90,23 @@ class LocalSite:
 
     @property
     def media_root(self) -> Path:
-        return Path(settings.MEDIA_ROOT) if settings.MEDIA_ROOT else unused_media_root(self.directory)
+        """The site's MEDIA_ROOT, or a new directory if that is missing or cannot be shared."""
+        if settings.MEDIA_ROOT and self._has_only_data(Path(settings.MEDIA_ROOT).resolve()):
+            return Path(settings.MEDIA_ROOT)
+        return unused_media_root(self.directory)
 
     @property
     def place_of_uploads(self) -> PlaceOfUploads:
         # A first deploy shares MEDIA_ROOT if the default storage is on the disk.
         is_shared = self.deployed.get(SHARES_MEDIA_ROOT) if self.deployed else is_on_disk("default")
-        if is_shared and self._has_only_data(self.media_root.resolve()):
+        if is_shared:
             return "directory"
-        return "disk" if self._deployed_storage == global_settings.STORAGES["default"] else "database"
+        return "disk" if self._deployed_storage == global_settings.STORAGES["default"] else "storage"
 
     @property
     def signs_uploads(self) -> bool:
-        """True if litefs_settings.py gives the machines one of our storages, whichever the site's own settings have."""
-        return self._deployed_storage.get("BACKEND") in (node_settings.STORAGE, node_settings.SHARED_STORAGE)
+        """True if litefs_settings.py gives the machines SharedStorage, whatever the site's own settings name."""
+        return bool(self._deployed_storage.get("BACKEND") == node_settings.SHARED_STORAGE)
 
     @property
     def _deployed_storage(self) -> Any:

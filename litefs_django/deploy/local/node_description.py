@@ -12,8 +12,8 @@ from litefs_django._litefs.system.json_records import from_json
 
 _VARIABLE = "LITEFS_LOCAL"
 
-# The place of the default storage's files: a shared directory, each node's disk, or the database.
-PlaceOfUploads = Literal["directory", "disk", "database"]
+# The place of the default storage's files: a shared directory, each node's disk, or a storage of the site's own.
+PlaceOfUploads = Literal["directory", "disk", "storage"]
 
 
 def database_name(alias: str) -> str:
@@ -34,9 +34,10 @@ class NodeDescription:
     directories: list[str]
     shared_directories: list[str]
     uploads: str | None  # the directory of the default storage, if it has only uploads
-    media_root: str  # for a site that sets none
+    media_root: str
+    needs_media_root: bool  # the site sets none, or one that cannot be shared
     place_of_uploads: PlaceOfUploads
-    signs_uploads: bool  # the machines get one of this app's storages
+    signs_uploads: bool  # the machines get SharedStorage
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for `inherited`."""

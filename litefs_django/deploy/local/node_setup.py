@@ -71,6 +71,7 @@ def _describe(site: LocalSite, binary: Path) -> NodeDescription:
         shared_directories=site.deploy.shared_directories,
         uploads=str(site.uploads) if site.uploads else None,
         media_root=str(site.media_root),
+        needs_media_root=not settings.MEDIA_ROOT or site.media_root != Path(settings.MEDIA_ROOT),
         place_of_uploads=site.place_of_uploads,
         signs_uploads=site.signs_uploads,
     )

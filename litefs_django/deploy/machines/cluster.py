@@ -19,12 +19,11 @@ from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django._litefs.system.waiting import wait_for
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
-from litefs_django.deploy.machines.cluster_status import Status
+from litefs_django.deploy.machines.cluster_status import NOT_RUNNING
 from litefs_django.deploy.machines.facts import Retired
 from litefs_django.deploy.machines.machine import Machine
 
@@ -45,7 +44,7 @@ class Cluster:
         self.deploy = deploy
         self.machines = [Machine(name, to, is_witness=name in deploy.witnesses) for name, to in deploy.machines.items()]
         self.absent: dict[Machine, Unreachable] = {}
-        self.status = Status()
+        self.status = NOT_RUNNING
         self.is_abandoning = False  # True once the owner has given up the lost machines (commands/removing.py)
         self._console = console
         self._take_lock: Callable[[Machine], None] | None = None  # None unless `connect` has got a stack
@@ -119,7 +118,7 @@ class Cluster:
 
     def is_too_old(self, release: str) -> bool:
         """Return True if this stored release cannot run beside this version."""
-        return any(machine.facts.is_older(release, layout.OLDEST_MACHINE_FORMAT) for machine in self.machines)
+        return any(machine.facts.is_old_release(release) for machine in self.machines)
 
     def has_majority(self, machines: Iterable[Machine]) -> bool:
         """Return True if these machines include most of the voters. Before a status is read, all count as voters."""
@@ -187,16 +186,12 @@ class Cluster:
 
     @property
     def intent(self) -> Intent | None:
-        """The last operation, or None if it has stored no intent. It is done only if all copies say so."""
+        """The last operation, or None if no machine has an intent. It is done only if all copies say so."""
         copies = [machine.facts.intent for machine in self.machines if machine.facts.intent]
         if not copies:
             return None
         # Within a generation, an unfinished copy wins, and then one that has the undo of a restore.
-        last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
-        if self.newest and self.newest.facts.generation > last.generation:
-            # Machine format 6 and older switch without storing an intent.
-            return None
-        return last
+        return max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
 
     @property
     def generation(self) -> int:
@@ -262,7 +257,7 @@ class Cluster:
     def read_status(self) -> None:
         """Ask the machines in turn, until one has a running node. Those with the newest settings come first."""
         primary = self.primary  # by the last status
-        self.status = Status()
+        self.status = NOT_RUNNING
         for machine in sorted(self.machines, key=lambda node: (-node.facts.generation, node is not primary)):
             try:
                 status = machine.read_status()
@@ -288,8 +283,6 @@ class Cluster:
     @property
     def problems(self) -> list[Problem]:
         """The problems that litefs_status has found, except for `unfinished`."""
-        if self.status.problems is None:
-            return [Problem(reason) for reason in self.status.reasons]
         return [problem for problem in self.status.problems if problem.rule is not Rule.UNFINISHED]
 
     def list_problems(self, *more: str, without: Rule | None = None) -> str:

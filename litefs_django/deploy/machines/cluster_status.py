@@ -30,14 +30,13 @@ class Lease:
 
 @dataclass(frozen=True, kw_only=True)
 class Status:
-    """The cluster as one node sees it. The defaults are those of a cluster in which no node runs."""
+    """The cluster as one node sees it."""
 
     nodes: Sequence[Node] = ()
     lease: Lease | None = None  # None unless that node runs
     standbys: Sequence[str] = ()
     alone_since: str | None = None  # None while the primary has a standby
-    problems: Sequence[Problem] | None = None  # machine format 3 reports only `reasons`
-    reasons: Sequence[str] = ("No node is running.",)
+    problems: Sequence[Problem] = ()
 
     def node(self, name: str) -> Node:
         return next((node for node in self.nodes if node.name == name), Node())
@@ -52,3 +51,6 @@ class Status:
         has_standby = len(candidates) < 2 or self.alone_since is None
         replicas = [node for node in candidates if node.role == "replica"]
         return has_standby and all(node.in_sync is not False and node.lag is not None for node in replicas)
+
+
+NOT_RUNNING = Status(problems=[Problem("No node is running.")])

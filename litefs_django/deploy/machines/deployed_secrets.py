@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import ast
 import hmac
 import json
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from litefs_django.deploy.common.task_results import read_result
-from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import from_shell
 from litefs_django.deploy.packing.release import Release
@@ -26,25 +22,9 @@ def read_variables(machine: Machine, release: str) -> dict[str, str]:
 
 def read_keys(machine: Machine, release: str) -> list[str]:
     """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load."""
-    if machine.facts.is_older(release, machine_format=11):  # it lacks the program
-        key, fallbacks = read_settings(machine, release, "SECRET_KEY", "SECRET_KEY_FALLBACKS")
-        return [str(value) for value in (key, *fallbacks)]
-    return list(read_result(_run_module(machine, release, "litefs_django.deploy.on_machine.secret_keys")))
-
-
-def read_settings(machine: Machine, release: str, *names: str) -> list[Any]:
-    """Return settings of a release of any machine format. Raise DeployError unless their values are literals."""
-    output = _run_module(machine, release, "django", "diffsettings", "--all")
-    # A default value begins with ###.
-    texts = dict(re.findall(r"(?m)^(?:### )?(\w+) = (.*)$", output))
-    try:
-        return [ast.literal_eval(texts[name]) for name in names]
-    except (KeyError, SyntaxError, ValueError):
-        raise DeployError(f"Cannot read {' and '.join(names)} of release {release}. Deploy first.") from None
-
-
-def _run_module(machine: Machine, release: str, *arguments: str) -> str:
-    return machine.ask("run", release, "timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-m", *arguments)
+    timeout = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT))
+    output = machine.ask("run", release, *timeout, "python", "-m", "litefs_django.deploy.on_machine.secret_keys")
+    return list(read_result(output))
 
 
 @dataclass(frozen=True)
@@ -100,16 +80,20 @@ class DeployedSecrets:
 
     def replaced_after(self, new: Mapping[str, str]) -> list[str]:
         """Return `replaced` for a release with these variables."""
-        return sorted(self._digests(self.variables).union(self.replaced) - self._digests(new))
+        known = _digests(self.generated_key, self.variables).union(self.replaced)
+        return sorted(known - self._stored_forms(new))
 
     def _was_replaced(self, name: str, value: str) -> bool:
-        return not self._digests({name: value}).isdisjoint(self.replaced)
+        return not self._stored_forms({name: value}).isdisjoint(self.replaced)
 
-    def _digests(self, variables: Mapping[str, str]) -> set[str]:
-        """Return two digests of each variable. Only the one with `generated_key` outlasts change-cluster-secret.
+    def _stored_forms(self, variables: Mapping[str, str]) -> set[str]:
+        """Return the digests that `replaced` may have for these variables.
 
-        Format 7 and older store and find only the other one, so that command makes their entries useless.
+        Machine format 10 and older use the cluster's secret as the key. A digest cannot be converted.
         """
-        keys = (self.generated_key.encode(), self.cluster_secret.encode())
-        messages = [json.dumps([name, value]).encode() for name, value in variables.items()]
-        return {hmac.digest(key, message, "sha256").hex()[:16] for key in keys for message in messages}
+        return _digests(self.generated_key, variables) | _digests(self.cluster_secret, variables)
+
+
+def _digests(key: str, variables: Mapping[str, str]) -> set[str]:
+    messages = (json.dumps([name, value]).encode() for name, value in variables.items())
+    return {hmac.digest(key.encode(), message, "sha256").hex()[:16] for message in messages}

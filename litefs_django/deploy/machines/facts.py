@@ -69,13 +69,12 @@ class Facts:
     litefs: str = ""  # the paths of the installed programs
     stored: Sequence[str] = ()  # the releases whose archive it has
     releases: Sequence[str] = ()  # those of them that can run
-    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 for machine format 5 and older
+    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 if one names none
     current: str = ""
     previous: str = ""
     last_served: str = ""  # the release that it had when it was pinned; "" unless it is pinned
     generation: int = 0  # of its last switch; 0 before the first one
     intent: Intent | None = None
-    keeps_files: bool = False  # False while machine format 3 has served last, which deletes the site's files
 
     service: str = ""  # systemd's state of litefs_run
     started: str = ""  # the release of litefs_run, also after its end
@@ -124,7 +123,6 @@ class Facts:
             last_served=found["last_served"],
             generation=int(found["generation"] or 0),
             intent=Intent.parse(found["intent"]),
-            keeps_files=bool(found["keeps_files"]),
             service=found["service"],
             started=found["started"],
             fingerprint=found["fingerprint"],
@@ -133,9 +131,9 @@ class Facts:
             server_release=server_release,
         )
 
-    def is_older(self, release: str, machine_format: int) -> bool:
-        """Return True if the machine has this release, and its machine format is lower than this one."""
-        return release in self.formats and self.formats[release] < machine_format
+    def is_old_release(self, release: str) -> bool:
+        """Return True if the machine has this release, and it cannot run beside this version."""
+        return release in self.formats and self.formats[release] < layout.OLDEST_MACHINE_FORMAT
 
     @property
     def is_too_old(self) -> bool:
@@ -143,7 +141,7 @@ class Facts:
         releases = [self.current]
         if self.service not in ("inactive", "failed"):
             releases.append(self.started)
-        return any(self.is_older(release, layout.OLDEST_MACHINE_FORMAT) for release in releases)
+        return any(map(self.is_old_release, releases))
 
     @property
     def serving(self) -> str:

@@ -15,11 +15,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
 from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.machines import earlier_formats
 from litefs_django.deploy.machines.cluster_status import Status
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import own_package
@@ -157,14 +159,14 @@ class Machine:
         self._store_facts(self.change("then_facts", function, *arguments, data=data))
 
     def _store_facts(self, text: str) -> None:
-        facts = Facts.parse(text)
+        facts = earlier_formats.convert(Facts.parse(text))
         if not facts.os:
             raise DeployError(f"{self} does not run commands. Check its login scripts. It has printed: {text}")
         self.facts = facts
 
     def read_status(self) -> Status:
-        """Return the result of litefs_status. If that cannot run, the status has only this reason."""
-        failure = Status(reasons=[f"litefs_status fails on {self.name}."])
+        """Return the result of litefs_status. If that cannot run, the status has only this problem."""
+        failure = Status(problems=[Problem(f"litefs_status fails on {self.name}.")])
         if not self.facts.current:
             return failure
         output = self.call("status", self.facts.current, may_fail=True)
@@ -222,12 +224,9 @@ class Machine:
     def task_on_copies(self, release: str, directory: Path, name: str, /, **arguments: object) -> Any:
         """Like `task`, with the plain databases in this directory in place of those on the mount."""
         data = json.dumps(arguments).encode()
-        return read_result(self.manage_on_copies(release, directory, "litefs_deploy", f"--task={name}", data=data))
-
-    def manage_on_copies(self, release: str, directory: Path, *arguments: str, data: bytes = b"") -> str:
-        """Like `manage`, with the plain databases in this directory in place of those on the mount."""
         variables = [f"{name}={value}" for name, value in layout.offline_variables(directory).items()]
-        return self.change("run", release, "env", *variables, "python", "manage.py", *arguments, data=data)
+        command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
+        return read_result(self.change("run", release, "env", *variables, *command, data=data))
 
     def call(
         self,

@@ -142,7 +142,7 @@ def check_upgraded(machines: Iterable[Machine]) -> None:
     """Raise DeployError if a machine still needs the deploy that upgrades it, or the end of that deploy."""
     for machine in machines:
         facts = machine.facts
-        if facts.is_too_old or facts.is_older(facts.last_served, layout.OLDEST_MACHINE_FORMAT):
+        if facts.is_too_old or facts.is_old_release(facts.last_served):
             raise DeployError(
                 f"The litefs_django on {machine.name} is too old for this command. Deploy first, which upgrades it. Or "
                 "run the command with the version of litefs_django that has deployed the site."

@@ -154,7 +154,6 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
     - `endangered`: applied migrations that this release lacks, and that unapplying `names` may damage
     - `own_code`: those of `names` that run the site's own code or SQL
     - `warnings`: sentences for the person who confirms
-    - `keeps_ids`: True; without it, the litefs_deploy of machine format 10 warns that ids may be used again
     """
     ways = [WayBack(connections[alias], known=known) for alias in conf.databases()]
     later = {way: way.later() for way in ways}
@@ -173,7 +172,6 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
     return {
         "names": [str(migration) for migration in needed],
         "kept": sorted(kept),
-        "keeps_ids": True,
         "endangered": sorted(endangered),
         "obstacles": [*obstacles(needed, known), *unfinished],
         "own_code": [str(migration) for migration in needed if any(map(has_own_code, migration.operations))],

@@ -76,9 +76,7 @@ def restore_copies(moment: str) -> dict[str, object]:
                 )
         elif doubt := _carry_over_if_deleted(settings.backup, copy):
             lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
-    # Without `keeps_ids`, the litefs_deploy of machine format 10 warns that ids may be used again.
-    # Without `can_try`, a restore assumes machine format 10, which cannot try migrations on the copies.
-    return {"files": mount_paths, "lines": lines, "moment": at.isoformat(" "), "keeps_ids": True, "can_try": True}
+    return {"files": mount_paths, "lines": lines, "moment": at.isoformat(" ")}
 
 
 def _restore(url: str, copy: Path, at: datetime) -> str:

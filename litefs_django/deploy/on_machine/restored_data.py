@@ -133,10 +133,7 @@ def _record() -> None:
 
 
 def is_recorded_key() -> bool | None:
-    """Return True if SECRET_KEY has the stored hash, or None without a usable one.
-
-    Machine format 8 and older store none.
-    """
+    """Return True if SECRET_KEY has the stored hash, or None without a usable one."""
     try:
         record = _open_store().read_json(_KEY_FILE)
     except BackupError:

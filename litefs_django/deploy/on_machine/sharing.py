@@ -19,7 +19,7 @@ def mount_shared(release: Path, run_path: Path, *, is_trial: bool = False) -> No
 
     A trial leaves out those that the running release keeps on this machine, because the deploy may still fail.
     """
-    shared = read_manifest(release).get("shared", {})  # machine format 10 lacks the key
+    shared = read_manifest(release).get("shared", {})
     if is_trial and os.path.exists(layout.CURRENT):
         kept = read_manifest(layout.CURRENT).get("directories", ())
         shared = {name: path for name, path in shared.items() if not _overlaps(path, kept)}

@@ -23,7 +23,6 @@ from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, migrations, moved_uploads
 from litefs_django.deploy.on_machine.migrations import plan_way_back
-from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_exported, rehearse_restored
 from litefs_django.deploy.on_machine.restore_tasks import check_undo, restore_copies
 from litefs_django.deploy.on_machine.restored_data import inspect_restored, record_key
@@ -113,13 +112,11 @@ _ALL: list[Callable[..., object]] = [
     copies.sizes,
     database_files,
     databases_with_tables,
-    import_uploads,
     inspect_restored,
     is_migrated,
     migrations.known_migrations,
-    moved_uploads.copy_uploads,
-    moved_uploads.delete_uploads,
-    moved_uploads.size_of_uploads,
+    moved_uploads.check_uploads,
+    moved_uploads.move_uploads,
     plan_way_back,
     read_state,
     record_key,

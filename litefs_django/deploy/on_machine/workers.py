@@ -49,7 +49,6 @@ class Exits:
         self._faults: dict[str, tuple[str, float]] = {}  # by command: the message, and its monotonic expiry time
 
     def record(self, command: str, code: int) -> None:
-        # Do not change this line: the worker_check.py of earlier releases looks for it in the journal.
         print(f"{command} exited with {code}", flush=True)  # noqa: T201
         now = time.monotonic()
         recent = [earlier for earlier in self._recent.get(command, ()) if now - earlier.time < _HISTORY]

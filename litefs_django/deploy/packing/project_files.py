@@ -52,7 +52,6 @@ class ProjectFiles:
         self._ignored, self.tracked = list_ignored_and_tracked(root)
         self.paths = set(self._walk(root, (root.resolve(),), _Choice.UNLESS_IGNORED))
         self.shipped = {path.relative_to(root).as_posix(): path for path in sorted(self.paths)}  # by relative name
-        self.shipped_ignored = [path for path in self.paths if self.is_ignored(path)]
 
     def is_ignored(self, path: Path) -> bool:
         return not self._ignored.isdisjoint([path, *path.parents])

@@ -52,8 +52,7 @@ class Release:
     other_domains: Sequence[str] = ()
     # These paths are relative to the directory "site" of the release.
     directories: Sequence[str] = ()  # they outlive the release
-    uploads: str = ""  # MEDIA_ROOT, if uploads are stored in the database instead
-    not_uploads: Sequence[str] = ()
+    uploads: str = ""  # MEDIA_ROOT, if the default storage is in the database
     shared: Mapping[str, str] = field(default_factory=dict)  # the path of each shared directory, by name
     replaced_secrets: Sequence[str] = ()
     readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
@@ -63,7 +62,7 @@ class Release:
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
-    packed_at: int = 0  # a Unix time; machine format 8 and older store none
+    packed_at: int = 0  # a Unix time; 0 if it is unknown
 
     @property
     def shares_uploads(self) -> bool:
@@ -121,7 +120,9 @@ class ReleaseBuilder:
         """Return the context of all templates. A project's own templates use these names, too."""
         site = self.site
         deploy = site.deploy
-        wheel = f"{own_package.WHEEL_NAME}[{','.join(site.extras)}]"
+        wheel = own_package.WHEEL_NAME
+        if site.extras:
+            wheel += f"[{','.join(site.extras)}]"
         kind = "asgi" if site.is_asgi else "wsgi"
         return {
             "site": site,
@@ -136,7 +137,7 @@ class ReleaseBuilder:
             "wheel": shlex.quote(wheel),
             "static_releases": ("current", "next", "previous"),
             "servers": shlex.join(self._requirements.servers(is_asgi=site.is_asgi)),
-            "pysyncobj": own_pin("pysyncobj", site.extras),
+            "pysyncobj": own_pin("pysyncobj"),
             "requirements": self._requirements,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
             "application": repr(f"{kind}({site.application!r}, {deploy.trusted_proxies!r})"),
@@ -191,7 +192,6 @@ class ReleaseBuilder:
             check_path=site.deploy.check_path,
             directories=self._outermost_directories(),
             uploads=site.media_root if site.stores_uploads else "",
-            not_uploads=site.not_uploads,
             shared=site.shared,
             replaced_secrets=replaced_secrets,
             readers=site.readers,

@@ -150,7 +150,7 @@ class Requirements:
         provided = self._wanted if self.is_locked else with_dependencies(self._wanted)
         if not self.is_locked and (unnamed or not all(map(_has_known_dependencies, provided))):
             return []  # pip may install more than this computer can tell
-        added = with_dependencies([*own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")])
+        added = with_dependencies([*own_requirements(["backup", "prometheus"]), Requirement("gunicorn")])
         names = {wanted.name for wanted in (*provided, *added)}
         names |= {*LEFT_OUT, Pyproject(self.root).name, *map(package_name, unnamed)}
         pins: set[str] = set()
@@ -245,9 +245,9 @@ def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
     return name in LEFT_OUT or is_checkout or is_site or bool(_OWN_REPOSITORY.fullmatch(line))
 
 
-def own_pin(name: str, extras: Collection[str]) -> str:
-    """Return litefs_django's requirement of this package, or "" if these extras do not need it."""
-    return next((f"{name}{needed.specifier}" for needed in own_requirements(extras) if needed.name == name), "")
+def own_pin(name: str) -> str:
+    """Return litefs_django's requirement of this package, or "" if its metadata is missing."""
+    return next((f"{name}{needed.specifier}" for needed in own_requirements(()) if needed.name == name), "")
 
 
 def _overlap(first: Requirement, second: Requirement) -> bool:

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from django.conf import global_settings, settings
@@ -86,7 +86,7 @@ def settings_module(
     file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console, *, is_dry_run: bool = False
 ) -> str:
     """Load the site's own settings, ask the owner what they do not show, and return the text of the module."""
-    deploy = replace(first.as_settings(), include=[])
+    deploy = first.as_settings()
     backup = first.backup_url()
     module = _choose_module(file, first)
     console.note(f"The machines' settings extend {module}. To choose others, use --base-settings.")
@@ -107,10 +107,10 @@ def settings_module(
         deploy=deploy,
         loaded=loaded,
     )
-    uploads = _place_of_uploads(project)
+    shares_media = _has_storage_on_disk(loaded)
     values = {
-        "uploads": uploads,
-        "media_root": _new_media_root(project) if uploads == "directory" else "",
+        "shares_media": shares_media,
+        "media_root": _new_media_root(project) if shares_media else "",
         "module": module,
         "env_file": file.env_file,
         "key_variable": key_variable,
@@ -218,16 +218,12 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
     return names
 
 
-def _place_of_uploads(project: Project) -> str:
-    """Return "directory", unless the site needs none, or its MEDIA_ROOT also has the code."""
-    values = project.loaded.values
-    if values.get("MEDIA_ROOT") and project.directory.is_relative_to(project.path(values["MEDIA_ROOT"])):
-        return "database"
-    backend = values.get("STORAGES", {}).get("default", global_settings.STORAGES["default"]).get("BACKEND")
+def _has_storage_on_disk(loaded: LoadedSettings) -> bool:
+    """Return False if the default storage keeps its files elsewhere, such as in S3."""
+    backend = loaded.values.get("STORAGES", {}).get("default", global_settings.STORAGES["default"]).get("BACKEND")
     with suppress(Exception):  # the checks report a storage that cannot be imported
-        if not issubclass(import_string(backend), FileSystemStorage):
-            return "database"
-    return "directory"
+        return issubclass(import_string(backend), FileSystemStorage)
+    return True
 
 
 def _new_media_root(project: Project) -> str:
@@ -237,7 +233,8 @@ def _new_media_root(project: Project) -> str:
             root = find_requirements(project.directory).root
         except DeployError:  # the checks report it
             root = project.directory
-        if project.path(own).is_relative_to(root):
+        has_code = project.directory.is_relative_to(project.path(own))
+        if project.path(own).is_relative_to(root) and not has_code:
             return ""
     return unused_media_root(project.directory).name
 

@@ -96,16 +96,8 @@ class Project:
             private=[self.deploy.environment_path(self.directory), *self.foreign, *map(Path, databases)],
             uploads=local_uploads(),
             kept=self.kept,
-            included=self._included(),
+            included=[path for pattern in self.deploy.include for path in self.matches(pattern)],
         )
-
-    def _included(self) -> list[Path]:
-        """Return the paths to ship although git ignores them. Without INCLUDE: static files and translations."""
-        if self.deploy.include is not None:
-            return [path for pattern in self.deploy.include for path in self.matches(pattern)]
-        static = [directory for directory in self.static_directories if directory != local_uploads()]
-        translations = [path for directory in self.locale_directories for path in directory.rglob("*.mo")]
-        return static + translations
 
     @cached_property
     def app_directories(self) -> list[Path]:

@@ -16,6 +16,7 @@ from litefs_django.deploy.common.configuration import DeploySettings, parse_depl
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.project.loading import PLACEHOLDER, LoadedSettings, Loader, base_module
+from litefs_django.deploy.project.missing_call import as_missing_call
 from litefs_django.deploy.project.settings_modules import is_for_development
 
 PRODUCTION = "production"
@@ -73,6 +74,8 @@ class SettingsFile:
         raw = loaded.values.get("LITEFS_DEPLOY")
         if not isinstance(raw, dict) or not isinstance(loaded.values.get("LITEFS"), dict):
             raise DeployError(f"{self.path} lacks LITEFS or LITEFS_DEPLOY. Remove it, and let litefs_deploy write it.")
+        if layout.SETTINGS_VERSION not in loaded.values:
+            raise as_missing_call(self.path, self.text, loaded.values)
         if loaded.stand_ins and PLACEHOLDER in str(raw):
             raise DeployError(f"{self.path} needs the variables {', '.join(loaded.stand_ins)}. Add them to {env_file}.")
         return parse_deploy_settings({"ENV_FILE": f".env.{self.name}", **raw}), loaded
@@ -158,11 +161,3 @@ def is_default_module(project: Path, module: str) -> bool:
     text = (project / "manage.py").read_text("utf-8", "replace")
     named = re.findall(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["']\]?\s*[,=]\s*["']([\w.]+)["']""", text, re.MULTILINE)
     return set(named) == {module}
-
-
-def with_shared_uploads(text: str) -> str:
-    """Return the text with uploads="directory" in its call of configure_machine(), if found. Load it to check."""
-    text, count = re.subn(r"""\buploads=(["'])(database|directory)\1""", 'uploads="directory"', text)
-    if count:
-        return text
-    return re.sub(r"^(configure_machine\(\s*globals\(\),)", r'\1 uploads="directory",', text, flags=re.MULTILINE)

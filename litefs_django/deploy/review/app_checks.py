@@ -22,11 +22,9 @@ from django.test import RequestFactory
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT, uploads_directory
+from litefs_django.checks.setups import uploads_directory
 from litefs_django.checks.storages import file_fields, media_prefixes
-from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings
-from litefs_django.deploy.common.schedule import in_zone, lacks_zone
 from litefs_django.deploy.review.findings import Finding, listing
 
 _DERIVED = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json")  # not the owner's assets
@@ -67,7 +65,7 @@ def _fixed_directory(field: FileField) -> str:
 
 def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     """Check who can read the uploads. The hints name `file`, the deployment's settings file."""
-    yield from _check_mixed_storages(file)
+    yield from _check_mixed_storages()
     if not hasattr(settings, "SITE_URLCONF"):  # the site does not use our views for uploads
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
@@ -96,16 +94,10 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     public = ("",) if deploy.public_uploads is True else tuple(deploy.public_uploads or ())
     if apps.is_installed("wagtail.documents"):
         yield from _check_documents(file, are_public="documents/".startswith(public))
-    elif deploy.public_uploads is True and not hasattr(settings, SHARES_MEDIA_ROOT):  # an old file's default
-        hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
-        yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
     is_signed = _backend_extends("default", _SIGNED_STORAGE)
     if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or file_fields()):
         message = 'Under MEDIA_URL, only superusers can read uploads and thumbnails that are not in "PUBLIC_UPLOADS".'
-        if stores_uploads():
-            hint = f"To give uploads signed URLs, which visitors can read, and a read-only path, add to {file}:"
-            yield Finding("W110", message, hint, [f'STORAGES["default"] = {{"BACKEND": "{node_settings.STORAGE}"}}'])
-        elif not any(_unsigned_prefixes()):  # otherwise, a later finding has the line
+        if not any(_unsigned_prefixes()):  # otherwise, a later finding has the line
             yield Finding("W110", message, f'List the public directories there, in {file}, like ["avatars/"].')
 
 
@@ -145,7 +137,7 @@ def _unsigned_prefixes() -> Iterator[str]:
             yield f"{directory}/"
 
 
-def _check_mixed_storages(file: str) -> Iterator[Finding]:
+def _check_mixed_storages() -> Iterator[Finding]:
     """Find storages that use the database, whose files a deploy would move into the shared MEDIA_ROOT."""
     if uploads_directory() is None or stores_uploads():  # as in Release.shares_uploads
         return
@@ -155,8 +147,8 @@ def _check_mixed_storages(file: str) -> Iterator[Finding]:
             if _backend_extends(alias, _DATABASE_STORAGE):
                 places.append(f'STORAGES["{alias}"]')
     if places:
-        message = f"{listing(places)}: a deploy would move these files from the database into the shared MEDIA_ROOT."
-        yield Finding("E127", message, f'Use the default storage there, or write uploads="database" in {file}.')
+        message = f"{listing(places)}: these files are in the database, but uploads belong in the shared MEDIA_ROOT."
+        yield Finding("E127", message, "Use the default storage there. The deploy moves the existing files.")
 
 
 def check_debugging_tools(domain: str) -> Iterator[Finding]:
@@ -192,17 +184,11 @@ def _shows_debug_toolbar(domain: str) -> bool:
 
 
 def check_schedule(deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    """Find commands in SCHEDULE that cannot run, and times whose zone is unclear."""
+    """Find commands in SCHEDULE that cannot run."""
     for line in deploy.schedule:
         if problem := _command_problem(*shlex.split(line)):
             message = f'LITEFS_DEPLOY["SCHEDULE"]: {line!r} cannot run: {problem}'
             yield Finding("E103", message, f'In {file}, write what follows "manage.py", like "clearsessions".')
-    unclear = {command: when for command, when in deploy.schedule.items() if lacks_zone(when)}
-    if unclear and settings.TIME_ZONE and not hasattr(settings, layout.SETTINGS_VERSION):
-        message = f"SCHEDULE uses the time zone of each machine, not TIME_ZONE, for: {listing(unclear)}."
-        times = {command: in_zone(when, settings.TIME_ZONE) for command, when in unclear.items()}
-        line = f'LITEFS_DEPLOY["SCHEDULE"] |= {json.dumps(times, ensure_ascii=False)}'
-        yield Finding("W118", message, f"Name the zone in {file}, like this:", [line])
 
 
 def _command_problem(name: str, *arguments: str) -> str:

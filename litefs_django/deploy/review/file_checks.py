@@ -11,7 +11,6 @@ from pathlib import Path
 from django.apps import apps
 from django.conf import global_settings
 
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.errors import DeployError, SettingsMistake
@@ -24,31 +23,20 @@ _ONE_MACHINE_EACH = (
     "Each machine has its own files, so a file that one writes is missing on the others, and no backup has it."
 )
 _NO_BACKUP = "No backup has these files: they are lost with the machine."
+_SHARE_MEDIA_ROOT = (
+    f"from {node_settings.__name__} import share_directories",
+    "share_directories(globals(), media_root=True)",
+)
 _MAX_SINGLE_FILES = 3  # for more files, a hint names their directory
 _Needed = tuple[Path, Path]  # a file that is left out although Django would load it, and an entry for INCLUDE
 
 
 def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     """Return the line that adds paths to a list in LITEFS_DEPLOY."""
-    if key == "INCLUDE" and project.deploy.include is None:
-        # By default, ignored static files and translations are shipped. The line ends that, so it must name them.
-        with_ignored = {directory for path in project.files.shipped_ignored for directory in path.parents}
-        paths = [*paths, *with_ignored.intersection([*project.static_directories, *project.locale_directories])]
     names = {project.name(path) for path in paths}
     if key in project.loaded.values["LITEFS_DEPLOY"]:
         return f'LITEFS_DEPLOY["{key}"] += {json.dumps(sorted(names), ensure_ascii=False)}'
     return adding_line(key, names)
-
-
-def _sharing_call(*, media_root: bool = False) -> list[str]:
-    """Return the lines that do what configure_machine() does for shared directories."""
-    call = f"share_directories(globals(){', media_root=True' if media_root else ''})"
-    return [f"from {node_settings.__name__} import share_directories", call]
-
-
-def _adding_lines(project: Project, key: str, paths: Iterable[Path]) -> list[str]:
-    needs_call = key == "SHARED_DIRECTORIES" and SHARES_MEDIA_ROOT not in project.loaded.values
-    return [adding(project, key, paths), *(_sharing_call() if needs_call else ())]
 
 
 def check_directories(project: Project) -> None:
@@ -69,9 +57,6 @@ def check_directories(project: Project) -> None:
                 f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is in a directory that all machines share. Remove the '
                 "entry: the deploy then shares the files that the machines have there."
             )
-    if project.shared and SHARES_MEDIA_ROOT not in project.loaded.values:
-        lines = "".join(f"\n\t    {line}" for line in _sharing_call())
-        raise SettingsMistake(f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}')
     media = project.shared.get(node_settings.MEDIA)
     if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
         raise SettingsMistake(
@@ -82,7 +67,7 @@ def check_directories(project: Project) -> None:
 
 def check_left_out(project: Project) -> Iterator[Finding]:
     """Compare the release's files with INCLUDE, with git, and with what Django would load."""
-    include = project.deploy.include or ()
+    include = project.deploy.include
     if lacking := [entry for entry in include if not project.matches(entry)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: this computer has no {listing(lacking)}.'
         yield Finding("E102", message, f"Build or copy these files, or remove the entries from {project.file}.")
@@ -95,11 +80,6 @@ def check_left_out(project: Project) -> Iterator[Finding]:
         hint = f"Remove them from .gitignore, or add to {project.file}:"
         yield Finding("E111", message, hint, [adding(project, "INCLUDE", needed.values())])
     yield from _check_tracked(project, project.files.tracked.difference(needed))
-    ignored = project.files.shipped_ignored
-    if ignored and project.deploy.include is None:
-        message = f"The release contains files that git ignores: {listing(map(project.name, ignored))}."
-        line = adding(project, "INCLUDE", ())
-        yield Finding("W102", message, f"Name those that the site needs in {project.file}:", [line])
 
 
 def _check_tracked(project: Project, paths: Iterable[Path]) -> Iterator[Finding]:
@@ -196,7 +176,7 @@ def _as_lost_database(project: Project, place: str, path: Path, written: Path) -
 def _as_lost_files(project: Project, paths: Mapping[str, Path], key: str, purpose: str) -> Finding:
     message = f"{listing(paths)}: files that the site writes there would be missing in the next release."
     hint = f'If the site only reads there, use "INCLUDE". {purpose}, add to {project.file}:'
-    return Finding("E112", message, hint, _adding_lines(project, key, paths.values()))
+    return Finding("E112", message, hint, [adding(project, key, paths.values())])
 
 
 def check_kept(project: Project) -> Iterator[Finding]:
@@ -217,10 +197,10 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     """Return the finding for a storage in the release. Its fix keeps the storage, and so each of its URLs."""
     message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
     can_share = project.root in path.parents and not project.directory.is_relative_to(path)
-    lines = _adding_lines(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])
+    lines = [adding(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])]
     if can_share:
         if place == _DEFAULT and path == project.path(project.loaded.values.get("MEDIA_ROOT") or ""):
-            lines = _sharing_call(media_root=True)
+            lines = list(_SHARE_MEDIA_ROOT)
         return Finding("E101", message, f"Let the machines share this directory. Add to {project.file}:", lines)
     hint = f"Move its files to 'uploads', set the storage's location to that directory, and add to {project.file}:"
     return Finding("E101", message, hint, lines)
@@ -232,7 +212,7 @@ def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Ite
         message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
         hint = "Mount a disk there that all machines share and that the user litefs-site can write to. Or "
         if place == _DEFAULT:
-            lines = ['MEDIA_ROOT = os.path.abspath("media")', *_sharing_call(media_root=True)]
+            lines = ['MEDIA_ROOT = os.path.abspath("media")', *_SHARE_MEDIA_ROOT]
             if "STORAGES" in project.loaded.values:
                 lines.insert(1, f"{_DEFAULT} = {json.dumps(global_settings.STORAGES['default'])}")
             yield Finding("E124", message, f"{hint}use a shared directory. For that, add to {project.file}:", lines)

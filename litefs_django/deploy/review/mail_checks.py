@@ -16,11 +16,6 @@ from litefs_django.monitoring.alert_channels import BLOCKED_PORTS, is_rejected_s
 
 _SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _SENDERS = ("DEFAULT_FROM_EMAIL", "SERVER_EMAIL")
-_ALERTS = (  # for a file that does not call configure_machine
-    'LITEFS["ALERTS"] = {"MAIL_ADMINS": False, "URLS": os.environ.get("LITEFS_ALERT_URLS", "").split()}',
-    'if os.environ.get("LITEFS_HEARTBEAT_URL"):',
-    '    LITEFS["ALERTS"]["HEARTBEAT_URL"] = os.environ["LITEFS_HEARTBEAT_URL"]',
-)
 
 
 def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
@@ -74,7 +69,4 @@ def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str)
             f'ntfys://HOST/TOPIC. For mail to ADMINS, turn "MAIL_ADMINS" on in {file}.'
         )
         message = "Nobody gets a message when a machine dies or the backup stops."
-        if alerts:
-            yield Finding("W114", message, hint, needs_env_file=True)
-        else:
-            yield Finding("W114", message, f"{hint} First add there:", _ALERTS, needs_env_file=True)
+        yield Finding("W114", message, hint, needs_env_file=True)

@@ -15,14 +15,14 @@ from litefs_django.deploy.on_machine import migrations
 def find_pending(applied: dict[str, list[list[str]]]) -> dict[str, Any]:
     """Return the part of the rehearsal's result that needs no data.
 
-    `applied` has each alias's apps and names. The key "" stands for all other aliases.
+    `applied` has each alias's apps and names.
     """
     pending = []
     for alias in conf.databases():
         # Django plans migrations from a database's records, so give it one with those of the machines.
         in_memory = connections[alias].settings_dict | {"NAME": ":memory:", "OPTIONS": {}}
         connections[alias] = DatabaseWrapper(in_memory, alias)
-        for app, name in applied.get(alias, applied.get("", ())):
+        for app, name in applied.get(alias, ()):
             MigrationRecorder(connections[alias]).record_applied(app, name)
         pending += migrations.pending_migrations(alias)
     return {

@@ -223,12 +223,7 @@ class SettingsChecks:
         if not places:
             return
         message = f"The machines replace or lack these values of {module}: {', '.join(places)}."
-        known = (*values["LITEFS"], *node_settings.OF_THE_NODES)
-        if lines := [f'LITEFS["{key}"] = site_litefs["{key}"]' for key in own.get("LITEFS") or () if key not in known]:
-            lines.insert(0, f"from {module} import LITEFS as site_litefs")
-            yield Finding("W117", message, f"To keep some, add to {self._file}:", lines)
-        else:
-            yield Finding("W117", message, f"If the machines need one, set it at the end of {self._file}.")
+        yield Finding("W117", message, f"If the machines need one, set it at the end of {self._file}.")
 
     def _check_local_urls(self) -> Iterator[Finding]:
         """Find URLs that lead to localhost. The fix is a variable if the settings read one of that name."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy.common.site import Site
@@ -16,7 +17,7 @@ from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
-from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, UploadMove
+from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, check_uploads, move_uploads, without_page
 from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
@@ -51,6 +52,7 @@ class Rollout:
     def __post_init__(self) -> None:
         self._history = History(self.cluster)
         self._current = self._history.deployed  # the id of the deployed release; "" in a first deploy
+        self._is_upgrade = self.cluster.is_too_old(self._current)
         self._had_data = any(machine.facts.has_data for machine in self.cluster.machines)  # before this deploy
 
     def deploy(self) -> None:
@@ -61,6 +63,7 @@ class Rollout:
         self._check_data_is_settled()
         if self.is_new_site and not self._current:
             rebuilding.mark_as_new_site(cluster)
+        upgrading.convert_releases(cluster)
         installing.install(cluster, console, release, self.archive)
 
         must_stop_all = upgrading.must_stop_all(cluster)
@@ -69,10 +72,11 @@ class Rollout:
         can_use_databases = bool(self._current and cluster.primary) and not must_stop_all
         if can_use_databases:
             self._create_cache_table()  # the trial's page may use it
-        move = UploadMove(cluster, console, release) if self._must_move_uploads() else None
-        if move and can_use_databases:
-            move.begin()
-        trial = self._try_on_copies() if must_stop_all else try_release(cluster, console, release)
+        moves_uploads = can_use_databases and self._must_move_uploads()
+        if must_stop_all:
+            trial = self._try_on_copies()
+        else:
+            trial = try_release(cluster, console, without_page(release) if moves_uploads else release)
         self._check_alerts()
         self.dns.install(release)
 
@@ -85,11 +89,9 @@ class Rollout:
                 data.copy_to(cluster, cluster.wait_for_primary(), release, self.archive.parent, console)
         if not can_use_databases:
             self._create_cache_table()
-        self._rehearse_and_switch(running, trial, move)
+            moves_uploads = self._must_move_uploads()
+        self._rehearse_and_switch(running, trial, moves_uploads=moves_uploads)
 
-        # Also without a move in this deploy: an interrupted move or restore may have left uploads in the database.
-        if release.shares_uploads:
-            UploadMove(cluster, console, release).finish()
         self._check_first_data(data)
         self.dns.hand_over()
         if self.backup:
@@ -113,12 +115,16 @@ class Rollout:
             self.cluster.wait_for_primary().manage("createcachetable", release=self.release.id)
 
     def _must_move_uploads(self) -> bool:
+        """Return True if the databases have uploads that the release expects in the shared directory."""
         if not self.release.shares_uploads:
             return False
         if not self._current:
-            # A backup may have uploads in its database.
-            return bool(self.backup)
-        return not installing.read_stored(self.cluster, self._current).shares_uploads
+            may_have_uploads = bool(self.backup) or self._had_data
+        elif self._is_upgrade or self._history.has_unsettled_data:
+            may_have_uploads = True
+        else:
+            may_have_uploads = not installing.read_stored(self.cluster, self._current).shares_uploads
+        return may_have_uploads and check_uploads(self.cluster, self.release)
 
     def _try_on_copies(self) -> Trial:
         """Try the release while nodes serve that are too old: it cannot use their mount."""
@@ -210,35 +216,33 @@ class Rollout:
                 return replace(data, uploads=None)
         return data
 
-    def _rehearse_and_switch(self, running: list[Machine], trial: Trial, move: UploadMove | None) -> None:
+    def _rehearse_and_switch(self, running: list[Machine], trial: Trial, *, moves_uploads: bool) -> None:
         """Try the migrations on a copy, and switch. Roll back if the release does not serve."""
         cluster = self.cluster
         switch = Switch(cluster, self.console, self.release, self._history.plan(self.release.id))
-        move_seconds = move.seconds if move else None
         migrations = None
-        # A move needs the rehearsal's estimate for its hold, also without migrations.
-        if self._current and switch.is_needed and (trial.needs_rehearsal or move_seconds is not None):
-            keeps = self.choices.keep_serving
-            migrations = rehearse(cluster, self.console, self.release, keeps_serving=keeps, move_seconds=move_seconds)
+        if self._current and switch.is_needed and trial.needs_rehearsal:
+            tried = without_page(self.release) if moves_uploads else self.release
+            migrations = rehearse(cluster, self.console, tried, keeps_serving=self.choices.keep_serving)
         try:
             switch.begin()
-            self._switch(switch, migrations, trial, move)
+            if moves_uploads:
+                move = partial(move_uploads, cluster, self.console, self.release)
+                switch.together("Moving the uploads and switching, while writes wait", move)
+            else:
+                self._switch(switch, migrations, trial)
             switch.complete(cluster.machines)
         except NotServing as error:
             failed = FailedDeploy(running, migrations.names if migrations else [])
             failure = roll_back_failure(cluster, self.console, self.archive.parent, error, failed)
-            if move and self._current:
+            if moves_uploads and self._current and not self._is_upgrade:
                 failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
             raise failure from error
 
-    def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial, move: UploadMove | None) -> None:
+    def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial) -> None:
         """Switch all machines at once if the old release must not write meanwhile, and otherwise one by one."""
         if not self._current:
-            switch.together("Migrating, and starting the servers", move.catch_up if move else lambda: None)
-        elif move is not None:
-            self.cluster.wait_until_healthy(self.cluster.running)
-            aliases = migrations.aliases if migrations else []
-            switch.together("Switching to the shared directory, while writes wait", move.catch_up, aliases)
+            switch.together("Migrating, and starting the servers")
         elif migrations is not None and migrations.needs_hold:
             self.cluster.wait_until_healthy(self.cluster.running)
             switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)

@@ -45,7 +45,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         if cluster.deploy.dns:
             wait_for_records(cluster, dns.changed_addresses if dns else ())
         # The visit must not find static files in a release that is about to be removed.
-        uploads = written_files.clean(cluster, console, release)
+        written_files.clean(cluster, console)
         cluster.mark_as_done()
         is_new = dns is not None and dns.has_new_domains
         time.sleep(max(0.0, earliest_visit - time.monotonic()))
@@ -53,7 +53,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         settle(cluster)
         workers = health.worker_problems(cluster, release)
         flaws, warnings = visit.result()
-    _report(cluster, console, release, [*flaws, *workers, *uploads], warnings)
+    _report(cluster, console, release, [*flaws, *workers], warnings)
 
 
 def _report(cluster: Cluster, console: Console, release: Release, flaws: list[str], warnings: list[str]) -> None:

@@ -31,6 +31,7 @@ class LocalData:
     databases: dict[str, Path]
     uploads: Path | None
     directories: LocalDirectories
+    not_uploads: Sequence[str] = ()  # the prefixes of other storages among the uploads
 
     @classmethod
     def find(cls, site: Site, root: Path, aliases: Collection[str]) -> LocalData | None:
@@ -45,7 +46,7 @@ class LocalData:
             return None
         # Uploads belong to the rows that name them.
         uploads = _find_uploads(site) if databases else None
-        return cls(databases, uploads, directories)
+        return cls(databases, uploads, directories, site.not_uploads)
 
     def __str__(self) -> str:
         paths = dict.fromkeys([*self.databases.values(), self.uploads, *self.directories.filled])
@@ -77,7 +78,7 @@ class LocalData:
         skipped = set(private)
         if not release.shares_uploads:
             # The files of other storages must not reach the database.
-            skipped |= {root / prefix for prefix in release.not_uploads}
+            skipped |= {root / prefix for prefix in self.not_uploads}
         archive = directory / "uploads.tar"
         with _writing_tar(archive, f"The uploads in {root}") as tar:
             for path in _walk(root, is_skipped=lambda path: path in skipped or path.resolve() in private):

@@ -24,7 +24,7 @@ class History:
         """Read the history. With `has_failed`, this command has seen the release of the last operation fail."""
         facts = cluster.newest.facts if cluster.newest else Facts()
         self._cluster = cluster
-        last = cluster.intent or _guess_intent(cluster, facts)
+        last = cluster.intent or _intent_of_links(facts)
         self.last = last
         self.is_switched = facts.generation == last.generation  # True if any machine has its switch
         # A pinned machine may have got another release without a switch.
@@ -85,11 +85,6 @@ def is_any_pinned(cluster: Cluster) -> bool:
     return any(machine.facts.is_pinned for machine in cluster.machines)
 
 
-def _guess_intent(cluster: Cluster, facts: Facts) -> Intent:
-    """Derive an intent from the links, because machine format 6 and older store none."""
-    intent = Intent(generation=facts.generation, target=facts.current, previous=facts.previous, is_done=True)
-    if facts.last_served not in ("", facts.current):  # a repair has stopped before its switch
-        return replace(intent, generation=facts.generation + 1, last_good=facts.last_served, is_done=False)
-    if facts.previous and any(machine.facts.serving == facts.previous for machine in cluster.running):
-        return replace(intent, last_good=facts.previous, is_done=False)
-    return intent
+def _intent_of_links(facts: Facts) -> Intent:
+    """Return a finished deploy of the current release, for machines that have no intent."""
+    return Intent(generation=facts.generation, target=facts.current, previous=facts.previous, is_done=True)

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from typing import Any
+from dataclasses import replace
+from pathlib import Path
 
 from django.template.defaultfilters import pluralize
 
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.rollout.holding import wait_for_replication
 
-AFTER_FAILURE = "If the new release has received uploads, they are missing until `move-uploads` succeeds."
-_SHARING_MACHINE_FORMAT = 11  # the first one whose litefs_run mounts shared directories
+AFTER_FAILURE = "The uploads are in the shared directory now. The site lacks them until a deploy succeeds."
 
 
 def hidden_directories(deployed: Release, release: Release) -> list[str]:
@@ -27,69 +25,42 @@ def hidden_directories(deployed: Release, release: Release) -> list[str]:
     return sorted(hidden)
 
 
-def too_old_for_sharing(cluster: Cluster) -> list[Machine]:
-    nodes = [machine for machine in cluster.running if not machine.is_witness]
-    # litefs_run mounts them, and keeps the release of its start.
-    releases = {machine: machine.facts.started or machine.facts.current for machine in nodes}
-    return [machine for machine, id in releases.items() if machine.facts.is_older(id, _SHARING_MACHINE_FORMAT)]
-
-
-def check_sharing(cluster: Cluster, console: Console, deployed: Release, release: Release, question: str) -> None:
-    """Raise DeployError if the nodes cannot mount the release's directories. Ask before it hides any."""
+def check_sharing(console: Console, deployed: Release, release: Release, question: str) -> None:
+    """Ask before the release hides a shared directory."""
     if hidden := hidden_directories(deployed, release):
         console.insist(
             f"Release {release.id} does not use the shared directory {', '.join(hidden)}, so the site would lack the "
             "files in it. The machines keep these files. To get them, run `litefs_deploy download DIRECTORY`.",
             question,
         )
-    old = too_old_for_sharing(cluster)
-    if release.shared and old:
-        raise DeployError(
-            f"litefs_run on {names(old)} is too old for shared directories. First deploy this version of "
-            "litefs_django without them."
-        )
 
 
-class UploadMove:
-    """Moves the uploads. Call `begin`, then `catch_up` while writes wait, and `finish` when the release serves.
+def check_uploads(cluster: Cluster, release: Release, copies: Path | None = None) -> bool:
+    """Return True if the databases, or their `copies`, have uploads. Raise DeployError if these cannot be moved."""
+    primary = cluster.wait_for_primary()
+    if copies is None:
+        size = primary.task(release.id, "check_uploads")
+    else:
+        size = primary.task_on_copies(release.id, copies, "check_uploads")
+    if size is None:
+        return False
+    require_space(cluster, 2 * size, "The move of the uploads needs")  # with the transaction files
+    return True
 
-    After `begin`, `seconds` is the time that `catch_up` will take.
-    """
 
-    def __init__(self, cluster: Cluster, console: Console, release: Release) -> None:
-        self._cluster = cluster
-        self._console = console
-        self._release = release
-        self.seconds: float | None = None
+def move_uploads(cluster: Cluster, console: Console, release: Release) -> None:
+    """Move the uploads during a hold, before the switch to this release."""
+    # If the deploy ends before the switch, no server may start with a release that looks for them in the database.
+    deployed = [machine for machine in cluster.data_nodes if machine.facts.generation]
+    cluster.each(lambda machine: machine.change("pin"), deployed, may_die=True)
+    count = cluster.wait_for_primary().task(release.id, "move_uploads")
+    wait_for_replication(cluster, console)
+    console.note(
+        f"Moved {count} upload{pluralize(count)} into the shared directory. To free their space in the database, run "
+        "`litefs_deploy shrink`."
+    )
 
-    def begin(self) -> None:
-        """Copy the files while the site runs."""
-        size = self._task("size_of_uploads")
-        with self._console.step("Copying the uploads into the shared directory"):
-            if size is not None:
-                require_space(self._cluster, 2 * size, "The move of the uploads needs")  # with the transaction files
-                self.catch_up()
-            began = time.monotonic()
-            self.catch_up()  # little is left to copy, as during the hold
-            self.seconds = time.monotonic() - began
 
-    def catch_up(self) -> None:
-        """Copy the changes since the last pass."""
-        self._task("copy_uploads", is_in_use=True)
-
-    def finish(self, *, is_restored: bool = False) -> None:
-        """Copy the last uploads, and delete their rows. If the data `is_restored`, its rows replace the files."""
-        self._cluster.read_status()  # a restart changes the primary
-        if self._task("size_of_uploads") is None:
-            return
-        with self._console.step("Removing the uploads from the database"):
-            if is_restored:
-                self._task("copy_uploads", is_in_use=False, is_restored=True)
-            count = self._task("delete_uploads")
-        self._console.note(
-            f"Moved {count} upload{pluralize(count)} into the shared directory. To free their space in the "
-            "database, run `litefs_deploy shrink`."
-        )
-
-    def _task(self, name: str, **arguments: object) -> Any:
-        return self._cluster.wait_for_primary().task(self._release.id, name, **arguments)
+def without_page(release: Release) -> Release:
+    """Return the release for a trial or a rehearsal before the move. Its page may need the uploads."""
+    return replace(release, check_path="")

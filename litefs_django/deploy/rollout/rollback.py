@@ -78,7 +78,7 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
     is_stored = any(history.deployed in machine.facts.stored for machine in cluster.machines)
     if is_stored and not history.is_rolling_back:
         present = installing.read_stored(cluster, history.deployed)
-        check_sharing(cluster, console, present, installing.read_stored(cluster, target), "Roll back nevertheless")
+        check_sharing(console, present, installing.read_stored(cluster, target), "Roll back nevertheless")
     release = _go_back(cluster, console, directory, history, links)
     record_key(cluster, console, release)
     finish(cluster, console, release)

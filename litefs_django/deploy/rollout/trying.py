@@ -130,13 +130,8 @@ class Migrations(NamedTuple):
     needs_hold: bool
 
 
-def rehearse(
-    cluster: Cluster, console: Console, release: Release, *, keeps_serving: bool, move_seconds: float | None = None
-) -> Migrations | None:
-    """Try the new migrations, and return them, or None. Raise DeployError if they cannot run, or the user cancels.
-
-    `move_seconds` is the time for the last step of a move of the uploads, which always needs a hold.
-    """
+def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serving: bool) -> Migrations | None:
+    """Try the new migrations, and return them, or None. Raise DeployError if they cannot run, or the user cancels."""
     primary = cluster.wait_for_primary()
     with console.step("Trying the migrations on a copy of the database"):
         try:
@@ -145,14 +140,12 @@ def rehearse(
             raise DeployError(f"{error}\n\nThe rehearsal has failed. The database is unchanged.") from error
     report_rehearsal(cluster, console, release, found)
     if not found.names:
-        if move_seconds is not None:
-            _confirm(console, _announce_hold(cluster, console, found.pause + move_seconds))
         return None
-    holds = move_seconds is not None or found.needs_hold(keeps_serving=keeps_serving)
+    holds = found.needs_hold(keeps_serving=keeps_serving)
     if not found.is_measured:
         warnings = ["the migrations may fail on the real database, and writes will wait for an unknown time."]
     elif holds:
-        warnings = _announce_hold(cluster, console, found.pause + (move_seconds or 0))
+        warnings = _announce_hold(cluster, console, found.pause)
     else:
         warnings = _announce_lock(console, found)
     if found.obstacles:

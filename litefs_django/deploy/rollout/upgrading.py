@@ -13,6 +13,7 @@ from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import holding, wait_for_replication
+from litefs_django.deploy.rollout.moving_uploads import check_uploads, without_page
 from litefs_django.deploy.rollout.trying import Rehearsal, page_arguments, report_rehearsal
 
 _COPIES = 2  # the old release's export, and the one that the rehearsal migrates
@@ -20,6 +21,11 @@ _COPIES = 2  # the old release's export, and the one that the rehearsal migrates
 
 def too_old(cluster: Cluster) -> list[Machine]:
     return [machine for machine in cluster.machines if machine.facts.is_too_old]
+
+
+def convert_releases(cluster: Cluster) -> None:
+    """Give the old releases the files that this version expects. Call this before the new one is installed."""
+    cluster.each(lambda machine: machine.change_files("add_file_lists"), too_old(cluster))
 
 
 def must_stop_all(cluster: Cluster) -> bool:
@@ -55,7 +61,9 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
             positions = cluster.positions(primary)
             existing = [name for name in files if name in positions and positions[name].txid]
             primary.change("export_databases", primary.facts.current, *existing)
-            found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page_arguments(release))
+            has_uploads = release.shares_uploads and check_uploads(cluster, release, layout.EXPORTED)
+            page = page_arguments(without_page(release) if has_uploads else release)
+            found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page)
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe rehearsal has failed. No node was stopped.") from error
     report_rehearsal(cluster, console, release, from_json(Rehearsal, found))

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django.deploy.commands.arguments import DJANGO_OPTIONS, Parser, normalize_options
+from litefs_django.deploy.commands.arguments import DJANGO_OPTIONS, Parser, refuse_foreign_options
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.layout import RESULT
 from litefs_django.management.base import LiteFSCommand, find_manage_py
@@ -40,7 +40,7 @@ class Command(LiteFSCommand):
         # A deploy runs many tasks, which should not spend their time on this import.
         from litefs_django.deploy.commands import dispatch
 
-        options = normalize_options(options)
+        refuse_foreign_options(options)
         _check_choice_of_site(options)
         console = Console(self.stdout, self.stderr, is_interactive=interactive, verbosity=self.verbosity)
         dispatch.run(console, options, find_manage_py("litefs_deploy").parent)

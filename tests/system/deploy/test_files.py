@@ -1,19 +1,14 @@
-"""Code that was written for a disk, on three machines; and the move of uploads out of the database."""
+"""Code that was written for a disk, on three machines."""
 
 from __future__ import annotations
 
-import json
-
-import pytest
-
-from tests.released import SIXTH
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
-from tests.system.deploy.project import Project, request, visitors
+from tests.system.deploy.project import Project, request
 from tests.system.deploy.saved_site import FIRST, MODELS, URLS, primary, wait_for_problems
 from tests.system.deploy.test_first_year import passed_second, texts_in
 from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
-from tests.system.deploy.test_upgrade import as_site, deploy_with
+from tests.system.deploy.test_upgrade import as_site
 
 ALL = (1, 2, 3)
 DISK_VIEWS = """
@@ -97,35 +92,3 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     assert sorted(path.read_text() for path in target.glob("media/private/*")) == ["after the cut", "new"]
     assets = {path.name: path.read_text() for path in target.glob("directories/data/assets/*")}
     assert assets == {"first": "local", "last": "after the cut"}
-
-
-@pytest.mark.exhaustive
-def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
-    project.append(URLS, UPLOAD_VIEW)
-    deploy_with(SIXTH, project, *ALL)  # the last one that keeps uploads in the database
-    deleted_url = upload(machines, "deleted")
-    project.deploy("manage", "shell", "--command=Entry.objects.get().picture.delete()")
-    urls = {text: upload(machines, text) for text in ("first", "second")}
-    project.variables = {}
-    project.deploy("--noinput")  # the upgrade stops all nodes
-    with visitors(machines, *ALL) as visits:
-        with project.interrupted("move-uploads"):
-            has_copy = "/srv/litefs-site/current/run sh -c 'ls /var/lib/litefs-site/directories/media/private/*'"
-            wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=900)
-        urls["meanwhile"] = upload(machines, "meanwhile")
-        output = project.deploy("move-uploads", "--noinput")
-        assert "Writes will wait for about " in output
-        assert "Moved 3 uploads" in output
-        assert output.endswith("Healthy.\n")
-    assert visits.failures == []
-    urls["afterwards"] = upload(machines, "afterwards")
-    for text, url in urls.items():
-        assert [request(machines, number, url) for number in ALL] == [(200, text)] * 3
-    assert request(machines, 1, deleted_url)[0] == 404
-    assert request(machines, 1, urls["first"].partition("?")[0])[0] == 403
-    count = "import json; print(json.dumps(MediaFile.objects.count()))"
-    assert json.loads(project.deploy("manage", "shell", f"--command={count}").splitlines()[-1]) == 0
-    assert len(as_site(machines, 2, "ls media/private").split()) == 4
-    assert "litefs_directories.sqlite3" in project.deploy("shrink", "litefs_directories.sqlite3", "--noinput")
-    assert request(machines, 2, urls["first"]) == (200, "first")
-    assert "would lack the files" in project.deploy("rollback", answers="n\n", code=1)

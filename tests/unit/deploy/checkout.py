@@ -15,7 +15,6 @@ from textwrap import dedent
 
 from django.core.management import call_command
 
-from tests.released import FOURTH, unpack
 from tests.support.fork_server import FORKED
 
 FIRST = ("site.test", "root@127.0.0.1", "--balancer")
@@ -33,8 +32,8 @@ _SSH = """#!/bin/bash
 cd "$(dirname "$0")"
 echo "$*" >> calls
 ZONES=$PWD
-read -r size  # 050d4e30 and older send a comment, and end the script with a NUL
-if [[ $size = "#"* ]]; then IFS= read -r -d "" script; else LC_ALL=C read -r -N "$size" script; fi
+read -r size
+LC_ALL=C read -r -N "$size" script
 case $(tail -n 2 <<< "$script") in
     facts*) cat facts ;;
     hold_lock*) echo lock taken; cat > /dev/null ;;
@@ -93,15 +92,9 @@ class Checkout:
             with (self.path / name).open("a") as file:
                 file.write(f"{dedent(text)}\n")
 
-    def pretend_deployed(self, environment: str = "", *, by_old_code: bool = False) -> None:
+    def pretend_deployed(self, environment: str = "") -> None:
         facts = "NODE=web1\nSECRET_KEY=k\nLITEFS_SECRET=s\ndomains=site.test\ncurrent=a\ngeneration=1"
-        keeps_files = "" if by_old_code else "\nkeeps_files=yes"
-        self.add({"../machine/facts": facts + keeps_files, "../machine/environment": environment})
-
-    def use_old_settings_file(self) -> None:
-        """Let 482b8005 write litefs_settings.py."""
-        assert self.deploy(*FIRST, PYTHONPATH=str(unpack(FOURTH, self.path.parent / "released"))).refusal
-        assert "configure_machine" not in (self.path / "litefs_settings.py").read_text()
+        self.add({"../machine/facts": facts, "../machine/environment": environment})
 
     def manage(self, *arguments: str, answers: str = "", **variables: str) -> Result:
         environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

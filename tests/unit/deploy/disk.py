@@ -76,7 +76,7 @@ class Disk(Machine):
         return self.root / "releases" / id / "site"
 
     def make_old(self, id: str) -> None:
-        """Make a release look as if an earlier version had installed it some time ago."""
+        """Make a release look as if machine format 3 had installed it some time ago."""
         release, clock = self.root / "releases" / id, self.root / "clock"
         (release / "files.json").unlink()
         ended = (release / "installed").stat().st_mtime_ns

@@ -15,7 +15,7 @@ def test_staging(checkout: Checkout) -> None:
     checkout.add({"shop/staging.py": "from .settings import *", ".env.production": "LIVE=1", ".env.staging": "TEST=1"})
     assert checkout.deploy(*FIRST).has_begun
     (checkout.machine / "calls").unlink()
-    flush = ("--manage", "flush", "--noinput")
+    flush = ("manage", "flush", "--noinput")
     assert "runs with shop.staging, but" in checkout.deploy("--settings=shop.staging", *flush).refusal
     assert "runs with shop.staging, but" in checkout.deploy(*flush, DJANGO_SETTINGS_MODULE="shop.staging").refusal
     assert "before `manage`" in checkout.deploy(*flush, "--deployment=staging").refusal
@@ -44,10 +44,10 @@ def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'STAGE = os.environ.get("SHOP_ENV")'})
     assert checkout.deploy(*FIRST).has_begun
     (checkout.machine / "calls").unlink()
-    assert "SHOP_ENV=Staging does not select one" in checkout.deploy("--manage", "flush", SHOP_ENV="Staging").refusal
+    assert "SHOP_ENV=Staging does not select one" in checkout.deploy("manage", "flush", SHOP_ENV="Staging").refusal
     assert not (checkout.machine / "calls").exists()
-    assert checkout.deploy("--status", BRANCH="staging").stderr.startswith("Site: site.test ")
-    assert checkout.deploy("--status", "--deployment=production", SHOP_ENV="staging").stderr.startswith("Site: ")
+    assert checkout.deploy("status", BRANCH="staging").stderr.startswith("Site: site.test ")
+    assert checkout.deploy("status", "--deployment=production", SHOP_ENV="staging").stderr.startswith("Site: ")
 
 
 @pytest.mark.exhaustive
@@ -130,14 +130,6 @@ def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> No
 def test_an_earlier_value_is_known_after_a_change_of_the_cluster_secret() -> None:
     replaced = DeployedSecrets({"A": "first"}, [], "generated", "cluster").replaced_after({"A": "second"})
     deployed = DeployedSecrets({"A": "second"}, replaced, "generated", "new cluster")
-    assert deployed.losses({"A": "first"}, []) == ["return A to an earlier value"]
-
-
-def test_digests_of_earlier_versions() -> None:
-    """They store and find only the digest whose key is the cluster's secret."""
-    digest = "eeaf751a2a755142"
-    assert digest in DeployedSecrets({"A": "first"}, [], "generated", "cluster").replaced_after({"A": "second"})
-    deployed = DeployedSecrets({"A": "second"}, [digest], "generated", "cluster")
     assert deployed.losses({"A": "first"}, []) == ["return A to an earlier value"]
 
 

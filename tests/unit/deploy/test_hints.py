@@ -73,12 +73,6 @@ class Case:
     prepare: Callable[[Checkout], None] = lambda checkout: checkout.add({MACHINES: GENERATED})
 
 
-def with_old_settings_file(checkout: Checkout) -> None:
-    checkout.use_old_settings_file()
-    checkout.add({MACHINES: 'del LITEFS_DEPLOY["INCLUDE"], LITEFS["ALERTS"]'})  # format 3 has neither
-    checkout.add({MACHINES: 'LITEFS_DEPLOY["SCHEDULE"] = {"clearsessions": "09:00"}'})
-
-
 CASES = {
     "files": Case(
         files={
@@ -150,27 +144,6 @@ CASES = {
         "EMAIL_PORT EMAIL_USE_TLS LOGGING PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
         "SERVER_EMAIL SITE_URL WORKERS",
         values={"PAYMENTS": "live", "SECRET_KEY_FALLBACKS": "generated", "SITE_URL": "https://site.test/shop/"},
-    ),
-    "an old settings file": Case(
-        prepare=with_old_settings_file,
-        files={
-            SETTINGS: f"""
-                {MEDIA}
-                TIME_ZONE = "Asia/Tokyo"
-                LITEFS = {{"ENABLED": False, "WRITES": ["/api/*"]}}
-            """,
-            "shop/static/built.css": "",
-            ".gitignore": "built.css",
-        },
-        hints={
-            "_check_access W110",
-            "_check_replaced W117",
-            "check_alerts W114",
-            "check_left_out W102",
-            "check_schedule W118",
-        },
-        changes="ALERTS INCLUDE SCHEDULE STORAGES WRITES",
-        values={"SCHEDULE": "09:00 Asia/Tokyo", "WRITES": "/api/*"},
     ),
     "uploads outside of the project": Case(
         files={
@@ -276,14 +249,6 @@ def test_the_line_that_silences_a_check(checkout: Checkout) -> None:
     assert "E126" in line  # the site has silenced that before
     checkout.add({MACHINES: line})
     assert checkout.deploy("--dry-run").refusal == ""
-
-
-@pytest.mark.exhaustive
-def test_the_line_for_a_missing_media_root(checkout: Checkout) -> None:
-    checkout.add({MACHINES: GENERATED.replace('"directory"', '"database"')})
-    line = checkout.deploy("move-uploads").refusal.splitlines()[1].strip()
-    replace(checkout, MACHINES, "\nconfigure_machine(", f"\n{line}\nconfigure_machine(")
-    assert "MEDIA_ROOT" not in checkout.deploy("move-uploads").refusal
 
 
 @pytest.mark.parametrize("static_url", ["/static/", "/media/"])

@@ -282,4 +282,4 @@ def test_a_status_that_is_no_object(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine("web1", "root@web1.test", is_witness=False)
     machine.facts = Facts(current="new")
     monkeypatch.setattr(machine, "call", lambda *words, may_fail: "42")
-    assert machine.read_status().reasons == ["litefs_status fails on web1."]
+    assert machine.read_status().problems[0].message == "litefs_status fails on web1."

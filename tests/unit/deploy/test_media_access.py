@@ -16,9 +16,7 @@ from litefs_django.deploy.local.disks import Disk
 from litefs_django.deploy.local.preparing import _not_uploads
 from litefs_django.deploy.node_settings import SHARED_STORAGE
 from litefs_django.deploy.review import app_checks
-from litefs_django.files.deployed_storage import DeployedStorage
 from litefs_django.files.storage import DatabaseStorage
-from tests.support.variants import slow
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
 SETTINGS = "shop/settings.py"
@@ -57,16 +55,14 @@ STORAGES = """
         scan = models.FileField(storage=FileSystemStorage(settings.BASE_DIR / "scans", "/scans/"))
 """
 
-both_places = pytest.mark.parametrize("uploads", ["directory", slow("database")])
 
-
-def configure(checkout: Checkout, uploads: str = "directory") -> None:
+def configure(checkout: Checkout) -> None:
     """Write the machines' settings, without the time that a deploy takes."""
-    text = f"""
+    text = """
         from shop.settings import *
         from litefs_django.deploy.node_settings import configure_machine
-        LITEFS_DEPLOY = {{"DOMAINS": ["site.test"], "MACHINES": {{"web1": "root@127.0.0.1"}}, "BALANCER": True}}
-        configure_machine(globals(), databases={{"default": "db.sqlite3"}}, uploads="{uploads}")
+        LITEFS_DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": "root@127.0.0.1"}, "BALANCER": True}
+        configure_machine(globals(), databases={"default": "db.sqlite3"}, uploads="directory")
     """
     checkout.add({SETTINGS: MEDIA, "litefs_settings.py": text})
 
@@ -77,11 +73,9 @@ def test_a_local_node_keeps_static_files_in_media_root(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("uploads", "module"), [("directory", "django.views.static"), ("database", "litefs_django.files.static")]
-)
-def test_a_guarded_view(checkout: Checkout, uploads: str, module: str) -> None:
-    configure(checkout, uploads)
+@pytest.mark.parametrize(("module", "refused"), [("django.views.static", 400), ("litefs_django.files.static", 404)])
+def test_a_guarded_view(checkout: Checkout, module: str, refused: int) -> None:
+    configure(checkout)
     checkout.add({"shop/urls.py": GUARDED.replace("django.views.static", module), "manual/a": ""})
     code = """
     url, _ = (storage.url(storage.save(name, io.BytesIO())) for name in ("own/a", "bills/b"))
@@ -90,7 +84,6 @@ def test_a_guarded_view(checkout: Checkout, uploads: str, module: str) -> None:
     client.force_login(User.objects.create())
     print(*statuses, client.get(url).status_code)
     """
-    refused = 400 if uploads == "directory" else 404
     assert checkout.printed_on_machine(START + code) == f"302 200 404 {refused} 200 200"
 
 
@@ -127,9 +120,8 @@ def test_the_line_for_photologue(checkout: Checkout) -> None:
 
 
 @pytest.mark.exhaustive
-@both_places
-def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) -> None:
-    configure(checkout, uploads)
+def test_links_in_stored_text_and_their_fix(checkout: Checkout) -> None:
+    configure(checkout)
     code = r"""
     import json
     from litefs_django.deploy.on_machine.tasks import TASKS
@@ -163,9 +155,8 @@ def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) ->
 
 
 @pytest.mark.exhaustive
-@both_places
-def test_public_uploads_that_need_a_login(checkout: Checkout, uploads: str) -> None:
-    configure(checkout, uploads)
+def test_public_uploads_that_need_a_login(checkout: Checkout) -> None:
+    configure(checkout)
     view = """
         from django.contrib.auth.decorators import login_not_required
         from litefs_django.files.static import serve
@@ -189,7 +180,7 @@ class OwnStorage(DatabaseStorage):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("default", [SHARED_STORAGE, "django.core.files.storage.InMemoryStorage"])
-@pytest.mark.parametrize("kind", [DatabaseStorage, DeployedStorage, OwnStorage])
+@pytest.mark.parametrize("kind", [DatabaseStorage, OwnStorage])
 def test_a_storage_in_the_database_beside_a_shared_directory(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, kind: type[DatabaseStorage], default: str
 ) -> None:
@@ -202,10 +193,10 @@ def test_a_storage_in_the_database_beside_a_shared_directory(
         "missing": {"BACKEND": "not_installed.Storage"},
         "own": {"BACKEND": f"{kind.__module__}.{kind.__name__}"},
     }
-    (finding,) = app_checks._check_mixed_storages("litefs_settings.py")
+    (finding,) = app_checks._check_mixed_storages()
     assert finding.code == "E127"
     assert finding.message.startswith(f'{field}, STORAGES["own"]: ')
-    with pytest.raises(ImproperlyConfigured, match="the next deploy would move it"):
+    with pytest.raises(ImproperlyConfigured, match="would move it into the shared MEDIA_ROOT"):
         kind()._save("scan.pdf", ContentFile(b"signed"))
 
 

@@ -23,7 +23,6 @@ def rehearse(
     free: int = 2 << 30,
     has_reader: bool = True,
     keeps_serving: bool = False,
-    move_seconds: float | None = None,
     **found: Any,
 ) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
@@ -34,8 +33,7 @@ def rehearse(
     console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
     cluster = Mock(running=[machine], each=lambda function, *more, **options: {machine: function(machine)})
     cluster.wait_for_primary.return_value = machine
-    options: Any = {"keeps_serving": keeps_serving, "move_seconds": move_seconds}
-    migrations = trying.rehearse(cluster, console, Mock(), **options)
+    migrations = trying.rehearse(cluster, console, Mock(), keeps_serving=keeps_serving)
     return (
         migrations and migrations.needs_hold,
         console.confirm.called,
@@ -47,9 +45,6 @@ def rehearse(
     ("options", "holds", "asks", "text"),
     [
         ({}, True, False, "Writes will wait for about 10 s. Pages that only read are served"),
-        ({"move_seconds": 3, "are_additions": True}, True, False, "Writes will wait for about 13 s."),
-        ({"move_seconds": 3, "names": []}, None, False, "Writes will wait for about 13 s."),
-        ({"move_seconds": 60, "names": []}, None, True, "some writes will fail"),
         ({"pause": 31}, True, True, "some writes may fail"),
         ({"pause": 61, "has_reader": False}, True, True, "some requests will fail"),
         ({"are_additions": True}, False, False, "The running release serves"),

@@ -12,7 +12,6 @@ from pytest_django import Settings
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.deploy.review import app_checks, description
 from litefs_django.files import actions
-from litefs_django.files.deployed_storage import DeployedStorage
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +27,5 @@ def test_the_description(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     assert media_prefixes() == {}
 
 
-@pytest.mark.django_db
-def test_names_in_the_database() -> None:
-    assert DeployedStorage()._stored_name("a//b") == "a/b"
+def test_names_in_rows() -> None:
     assert actions._normalized("a//b") == "a/b"

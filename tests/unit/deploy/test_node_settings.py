@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 
-from litefs_django.deploy.node_settings import ENGINE, configure_machine
+from litefs_django.deploy.node_settings import ENGINE, SHARED_STORAGE, configure_machine
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 OWN = """
@@ -23,7 +24,7 @@ def configured(monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in ("SECRET_KEY", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE"):
         monkeypatch.setenv(name, name)
 
-    def configure(uploads: str = "database", **site: Any) -> dict[str, Any]:
+    def configure(uploads: str | None = None, **site: Any) -> dict[str, Any]:
         deploy = {"DOMAINS": ["a.test"], "MACHINES": {"web1": "root@a.test"}}
         settings = {"ROOT_URLCONF": "urls", "LITEFS_DEPLOY": deploy, **site}
         configure_machine(settings, databases={"default": "db.sqlite3"}, uploads=uploads)
@@ -70,16 +71,30 @@ def test_a_new_file(checkout: Checkout) -> None:
     assert len((checkout.path / "litefs_settings.py").read_text().splitlines()) < 37
 
 
+@pytest.mark.parametrize(("root", "shared"), [("/site/media", "/site/media"), ("", "litefs_media")])
+def test_djangos_storage_gets_a_shared_directory(configured: Any, root: str, shared: str) -> None:
+    settings = configured(MEDIA_ROOT=root)
+    assert settings["STORAGES"]["default"]["BACKEND"] == SHARED_STORAGE
+    assert dict(settings["LITEFS"]["SHARED_DIRECTORIES"]) == {"MEDIA_ROOT": str(Path(shared).absolute())}
+
+
+def test_another_storage_stays(configured: Any) -> None:
+    settings = configured(MEDIA_ROOT="/site/media", STORAGES={"default": {"BACKEND": "storages.backends.s3.S3Storage"}})
+    assert settings["STORAGES"]["default"] == {"BACKEND": "storages.backends.s3.S3Storage"}
+    assert (dict(settings["LITEFS"]["SHARED_DIRECTORIES"]), settings["ROOT_URLCONF"]) == ({}, "urls")
+
+
+def test_the_database_is_no_place_for_uploads(configured: Any) -> None:
+    with pytest.raises(ImproperlyConfigured, match='Remove uploads="database"'):
+        configured("database")
+
+
 @pytest.mark.slow
-def test_an_existing_file_keeps_its_meaning_and_is_told(checkout: Checkout) -> None:
-    checkout.add({"shop/settings.py": OWN})
-    checkout.use_old_settings_file()
-    checkout.pretend_deployed()
-    result = checkout.deploy()
-    assert result.has_begun, result.refusal
-    assert 'LITEFS["WRITES"], LITEFS["MOUNT_PATH"], LITEFS["METRICS"], SECURE_SSL_REDIRECT.\n' in result.stdout
-    assert "hunter2" not in result.stdout
-    assert checkout.printed_on_machine(PRINT_WRITES) == "None"
-    advice = [line.strip() for line in result.stdout.splitlines() if "site_litefs" in line]
-    checkout.add({"litefs_settings.py": "\n".join(advice)})
-    assert checkout.printed_on_machine(PRINT_WRITES) == "['/confirm/*']"
+def test_a_new_file_names_no_place_for_another_storage(checkout: Checkout) -> None:
+    storages = """
+        from django.conf import global_settings
+        STORAGES = global_settings.STORAGES | {"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}}
+    """
+    checkout.add({"shop/settings.py": storages})
+    assert checkout.deploy(*FIRST).has_begun
+    assert 'databases={"default": "db.sqlite3"})\n' in (checkout.path / "litefs_settings.py").read_text()

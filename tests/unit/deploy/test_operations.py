@@ -23,6 +23,7 @@ from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import Status
+from litefs_django.deploy.machines.earlier_formats import convert
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
@@ -171,7 +172,7 @@ def test_machines_leave_a_release(tmp_path: Path) -> None:
         (["remove", "web9"], "There is no node 'web9'. Choose from: web1."),
         (["remove", "web1"], "web1 is the last machine"),
         (["download", "shop"], "`litefs_deploy download shop`: this path already exists."),
-        ([*FIRST, "--update"], "`litefs_deploy upgrade-os` takes the machines from litefs_settings.py."),
+        (["--balancer"], "Name the domain, and then the machines."),
     ],
 )
 def test_bad_input(checkout: Checkout, arguments: list[str], refusal: str) -> None:
@@ -180,16 +181,6 @@ def test_bad_input(checkout: Checkout, arguments: list[str], refusal: str) -> No
     text = (checkout.path / "litefs_settings.py").read_text()
     assert checkout.deploy(*arguments).refusal.startswith(refusal)
     assert (checkout.path / "litefs_settings.py").read_text() == text
-
-
-@pytest.mark.slow
-def test_move_uploads_deploys_with_reloaded_settings(checkout: Checkout) -> None:
-    checkout.deploy(*FIRST)
-    checkout.add({"shop/settings.py": 'MEDIA_ROOT = BASE_DIR / "media"'})
-    checkout.pretend_deployed()
-    result = checkout.deploy("move-uploads")
-    assert result.stderr.count("Site: site.test") == 2
-    assert result.has_begun
 
 
 @pytest.mark.slow
@@ -371,7 +362,7 @@ def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:
 
 def test_a_failed_repair_keeps_the_way_back(deployed: MakeCluster) -> None:
     cluster = deployed(1)
-    cluster.machines[0].facts = Facts(generation=1, current="failed", previous="a", last_served="a")
+    cluster.machines[0].facts = convert(Facts(generation=1, current="failed", previous="a", last_served="a"))
     assert History(cluster).plan("next").previous == "a"
 
 
@@ -399,7 +390,7 @@ def test_a_repair_with_an_older_checkout(
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster) -> None:
     cluster = deployed(1)
     machine: Any = cluster.machines[0]
-    machine.facts = Facts(generation=1, current="older", previous="a", last_served="a")
+    machine.facts = convert(Facts(generation=1, current="older", previous="a", last_served="a"))
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
     rollout = older_rollout(cluster)
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):

@@ -27,7 +27,7 @@ def pack(project: Path, secret: str = "secret", requirements_time: str = "", **c
         node_settings={},
         run_path="/run/litefs-site",
         stop_timeout=10,
-        extras=["raft"],
+        extras=[],
         application="shop.wsgi.application",
         is_asgi=False,
         static_prefix="",

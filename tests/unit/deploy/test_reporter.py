@@ -68,7 +68,7 @@ def test_a_report_is_repeated_until_it_arrives(reporter: Reporter, request: pyte
     [
         ({}, "", "litefs_deploy"),
         (
-            {"action": "--restore", "values": ["2026-12-24 17:59"], "new": 1},
+            {"action": "restore", "values": ["2026-12-24 17:59"], "new": 1},
             "",
             "litefs_deploy restore '2026-12-24 17:59'",
         ),

@@ -180,7 +180,7 @@ def test_debian_packages(tmp_path: Path) -> None:
     ],
 )
 def test_conflicts(tmp_path: Path, text: str, needed: str | None) -> None:
-    conflicts = read(write(tmp_path, {"limits.txt": "cryptography<42"}), text).conflicts(["raft"], is_asgi=True)
+    conflicts = read(write(tmp_path, {"limits.txt": "cryptography<42"}), text).conflicts([], is_asgi=True)
     assert [each.split('"')[1] for each in conflicts] == ([needed] if needed else [])
 
 

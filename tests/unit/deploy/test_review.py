@@ -132,7 +132,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": "\n".join(re.findall(r"\w+_EMAIL = .*", printed))})
     result = checkout.deploy("--dry-run", VERBOSE)
     assert result.warnings.isdisjoint({"W051", "W112", "W114"})
-    assert "[raft]" in result.file("install")
+    assert "alerts]" not in result.file("install")
     code = """
         from litefs_django.deploy.review.description import describe
         print(*describe(".", "", "env", "")["site"]["node_settings"])
@@ -144,7 +144,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
 def test_alert_urls_stay_secret(checkout: Checkout) -> None:
     checkout.add({".env.production": "LITEFS_ALERT_URLS='json://a.test/hunter2 , json://b.test/hunter2'"})
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
-    assert "[raft,alerts]" in result.file("install"), result.refusal
+    assert "[alerts]" in result.file("install"), result.refusal
     assert "W114" not in result.warnings
     assert "hunter2" not in result.stdout + result.stderr
 
@@ -239,54 +239,6 @@ def test_state_in_memory(checkout: Checkout, cores: int, files: dict[str, str], 
 def test_only_settings_for_development(checkout: Checkout) -> None:
     checkout.add({"shop/development.py": "from .settings import *"})
     assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
-
-
-@pytest.mark.exhaustive
-def test_uploads_that_are_added_later(checkout: Checkout) -> None:
-    checkout.use_old_settings_file()
-    checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
-    assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage 403 403 403 403 403"
-
-    like_django_cms = """
-        from django.core.handlers.exception import convert_exception_to_response
-        from django.test import RequestFactory
-        from django.urls import resolve
-        print(convert_exception_to_response(resolve("/media/$").func)(RequestFactory().get("/media/")).status_code)
-    """
-    assert checkout.printed_on_machine(like_django_cms) == "403"
-
-    # As 5aab46b wrote the file for a site without uploads.
-    module = checkout.path / "litefs_settings.py"
-    text = re.sub(r'.*"(PUBLIC_UPLOADS|DIRECTORIES|INCLUDE)".*\n|(?s:# Uploads are.*?\n\n)', "", module.read_text())
-    module.write_text(text)
-    checkout.add({SETTINGS: 'DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}'})
-    checkout.add({"shop/static/built.css": "", "shop/templates/built.css": "", ".gitignore": "built.css"})
-    checkout.pretend_deployed(by_old_code=True)
-    result = checkout.deploy("--dry-run", VERBOSE)
-    assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
-    assert '.extend(["shop/static", "shop/templates"])' in result.stdout
-    assert "shop/static/built.css" in result.file("files of the project")
-
-    checkout.pretend_deployed()
-    result = checkout.deploy("--noinput")
-    assert result.refusal.count("(litefs_django.E101)") == 2
-    checkout.follow(result)
-    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
-    result = checkout.deploy()
-    assert result.has_begun, result.refusal
-    assert checkout.printed_on_machine(GET_UPLOADS) == "SharedStorage text 403 403 404 404"
-    assert checkout.printed_on_machine(SHARED) == "MEDIA_ROOT"
-
-
-@pytest.mark.exhaustive
-def test_shared_directories_in_an_old_settings_file(checkout: Checkout) -> None:
-    checkout.use_old_settings_file()
-    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data"]'})
-    result = checkout.deploy(*FIRST)
-    assert "has no effect yet" in result.refusal
-    checkout.follow(result)
-    assert checkout.deploy(*FIRST).has_begun
-    assert checkout.printed_on_machine(SHARED) == "data"
 
 
 @pytest.mark.exhaustive

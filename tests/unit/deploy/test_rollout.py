@@ -142,10 +142,10 @@ def test_only_a_new_site_starts_without_its_backup() -> None:
         refuse_unless_new_site(cluster, "file:///typo")
 
 
-def test_problems_of_an_earlier_release() -> None:
+def test_each_problem_is_listed_once() -> None:
     cluster = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock())
     assert cluster.list_problems() == "- No node is running."
-    cluster.status = from_json(Status, {"reasons": ["Old."]})
+    cluster.status = from_json(Status, {"problems": [{"message": "Old."}]})
     assert cluster.list_problems("Outside.", "Old.") == "- Old.\n- Outside."
 
 

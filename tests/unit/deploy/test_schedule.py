@@ -43,14 +43,3 @@ def test_a_new_deployment(checkout: Checkout) -> None:
     refusal = checkout.deploy().refusal
     for text in ("no command 'clearsession'", "arguments: --dploy", "no command 'python'", "is not a valid time"):
         assert text in refusal
-
-
-@pytest.mark.slow
-def test_an_existing_deployment_is_told(checkout: Checkout) -> None:
-    require_program("systemd-analyze")
-    checkout.add({"shop/settings.py": ZONE})
-    checkout.use_old_settings_file()
-    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SCHEDULE"] = {"clearsessions": "09:00"}'})
-    result = checkout.deploy("--dry-run", VERBOSE)
-    assert "OnCalendar=09:00\n" in result.stdout
-    assert 'LITEFS_DEPLOY["SCHEDULE"] |= {"clearsessions": "09:00 America/Los_Angeles"}' in result.stdout

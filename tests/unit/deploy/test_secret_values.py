@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import environment_file
@@ -48,8 +47,7 @@ def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: l
         (tmp_path / release).mkdir()
         return run_with_settings(tmp_path / release, "SECRET_KEY = 'new'" if release == "b" else earlier, words)
 
-    # Each format has its own way to read the keys.
-    facts = Facts(stored=["a", "b"], formats={"a": 10, "b": layout.MACHINE_FORMAT})
+    facts = Facts(stored=["a", "b"])
     assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
 
 

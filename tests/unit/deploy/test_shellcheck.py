@@ -21,7 +21,7 @@ DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"})
 # Together with the defaults, these take each branch of the templates.
 ALL_OPTIONS = {
     "deploy": replace(DEPLOY, directories=["my logs"], build=["python manage.py collectstatic --noinput"]),
-    "extras": ["raft", "backup"],
+    "extras": ["backup"],
     "import_paths": ["src"],
     "shared": {"MEDIA_ROOT": "my media"},
 }
@@ -55,7 +55,7 @@ def test_the_scripts_of_a_release(tmp_path: Path, options: dict[str, Any], requi
         node_settings={},
         run_path="/run/litefs-site",
         stop_timeout=10,
-        extras=["raft"],
+        extras=[],
         application="shop.wsgi.application",
         is_asgi=False,
         static_prefix="",

@@ -35,6 +35,7 @@ def test_written_files_are_reported_and_rescued(disk: Disk, is_old: bool) -> Non
         os.utime(site.parent / name, ns=(before.st_atime_ns, before.st_mtime_ns))
     (site / "link").symlink_to(disk.root / "venvs")
     os.mkfifo(site / "pipe")
+    disk.change_files("add_file_lists")
     disk.install("b")
 
     (group,) = disk.switch("b", "a").groups

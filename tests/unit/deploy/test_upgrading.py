@@ -41,9 +41,8 @@ def test_the_rehearsal_on_exported_databases(checkout: Checkout, app: str, is_pe
     assert not checkout.machine.exists()
 
 
-@pytest.mark.parametrize("format", [10, 11])
 @pytest.mark.parametrize("fallbacks", [[], ["old"]])
-def test_the_keys_of_a_release(tmp_path: Path, format: int, fallbacks: list[str]) -> None:
+def test_the_keys_of_a_release(tmp_path: Path, fallbacks: list[str]) -> None:
     key = "it's = #\\\n"
     (tmp_path / "site_settings.py").write_text(f"print('Hi')\nSECRET_KEY = {key!r}\nSECRET_KEY_FALLBACKS = {fallbacks}")
 
@@ -52,7 +51,7 @@ def test_the_keys_of_a_release(tmp_path: Path, format: int, fallbacks: list[str]
         variables = os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}
         return subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
 
-    assert read_keys(Mock(ask=ask, facts=Facts(formats={"a": format})), "a") == [key, *fallbacks]
+    assert read_keys(Mock(ask=ask), "a") == [key, *fallbacks]
 
 
 def test_a_stopped_litefs_run_is_not_too_old() -> None:

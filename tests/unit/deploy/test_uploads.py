@@ -46,7 +46,7 @@ FIRST_MIGRATION = """
     from django.core.files.storage import default_storage as storage
     from django.db import migrations
     class Migration(migrations.Migration):
-        operations = [migrations.RunPython(lambda apps, editor: storage.url(storage.save("a/logo", io.BytesIO())))]
+        operations = [migrations.RunPython(lambda apps, editor: storage.save("a/logo", io.BytesIO()))]
 """
 ARCHIVE = {
     "shop/settings.py": 'INSTALLED_APPS += ["archive"]',
@@ -59,9 +59,8 @@ OWN_DATABASE = """
     DATABASES = {it: {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": it} for it in ("default", "files")}
     DATABASE_ROUTERS = ["litefs_django.files.router.FilesRouter"]
     LITEFS = {"ENABLED": False}
-    STORAGES = {"default": {"BACKEND": "litefs_django.files.deployed_storage.DeployedStorage"}}
+    STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
     STORAGES["staticfiles"] = {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}
-    SITE_URLCONF = ROOT_URLCONF
 """
 
 
@@ -92,14 +91,3 @@ def test_a_site_without_media_root_gets_the_directory(
     result = checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
     assert checkout.printed_on_machine(PLACE) == f"SharedStorage {directory} /media/a 200"
-
-
-@pytest.mark.exhaustive
-def test_an_existing_deployment_shows_no_more_until_its_owner_agrees(checkout: Checkout) -> None:
-    checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'})
-    checkout.use_old_settings_file()
-    advice = checkout.deploy("--dry-run").stdout.partition("(litefs_django.W110)")[2].splitlines()[2]
-    assert checkout.printed_on_machine(VISIT) == "403 403 403 403 403"
-    (checkout.machine / "db.sqlite3").unlink()
-    checkout.add({"litefs_settings.py": advice.strip()})
-    assert checkout.printed_on_machine(VISIT) == "200 200 403 403 200"

@@ -73,7 +73,6 @@ def test_a_table_that_returns_continues_with_its_ids(shop: MigratingSite) -> Non
     shop.write("shop.0002", 'm.CreateModel("Order", [("id", models.AutoField(primary_key=True))])', "shop.0001")
     shop.migrate()
     shop.sql("INSERT INTO shop_order VALUES (7)")
-    assert plan(shop)["keeps_ids"]
     assert not unapply(shop)
     shop.migrate()
     shop.sql("INSERT INTO shop_order DEFAULT VALUES")

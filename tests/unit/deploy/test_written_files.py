@@ -1,9 +1,8 @@
-"""Files travel from the user's computer to the machines, and from the machines into the database."""
+"""The files of a first deploy, and the report of those that the site has written on the machines."""
 
 from __future__ import annotations
 
 import io
-import json
 import os
 import sqlite3
 import tarfile
@@ -15,37 +14,19 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from django.core.files.storage import default_storage
 from django.core.management.base import OutputWrapper
 
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import Node, Status
-from litefs_django.deploy.on_machine.old_uploads import import_uploads
-from litefs_django.deploy.on_machine.site_files.places import Places
-from litefs_django.deploy.on_machine.site_files.uploads import find_uploads
 from litefs_django.deploy.rollout import first_data, written_files
-from tests.unit.database import django_db_setup
 from tests.unit.deploy.checkout import FIRST, Checkout
 from tests.unit.deploy.disk import Disk, read, write
 
-__all__ = ["django_db_setup"]
-
-RELEASE: Any = SimpleNamespace(id="new", uploads="media", directories=["src/data"], shared={})
+RELEASE: Any = SimpleNamespace(id="new", directories=["src/data"], shared={})
 DEPLOY = DeploySettings(domains=[], machines={}, directories=["data/"], env_file="data/secrets")
-
-
-class Primary(Disk):
-    """Imports into the test's database."""
-
-    def change(self, function: str, *arguments: str, data: bytes | Path = b"") -> str:
-        if function != "import_uploads":
-            return super().change(function, *arguments, data=data)
-        super().change("unpack", *arguments, data=data)
-        return RESULT + json.dumps(import_uploads(str(self.state)))
 
 
 class Disks(Cluster):
@@ -61,69 +42,31 @@ class Disks(Cluster):
         pass
 
     def clean(self) -> str:
-        written_files.clean(self, self.console, RELEASE)
+        written_files.clean(self, self.console)
         return self.output.getvalue()
 
 
 @pytest.mark.slow
-@pytest.mark.django_db
-def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
-    settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
-    one, two, absent = (Primary(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2, 3))
-    site = one.install("old")
-    write(site, {"media/a": "1", "media/\udcff": "", "invoices/2026/1": ""})
-    (site / "media/link").symlink_to("../manage.py")
-    write(two.state, {"rescued/x/site/media/a": "2", "rescued/x/site/media/ä\n": "", "directories/media/b": "2"})
-    write(
-        absent.state,
-        {"directories/media/b": "2", "directories/media/private/c": "", "rescued/x/site/media/scans/d": ""},
-    )
-    for disk in (one, two, absent):
-        disk.install("new", uploads="media", directories=["media/private"], not_uploads=["scans/"])
+def test_files_that_the_site_no_longer_sees(tmp_path: Path) -> None:
+    one, two = (Disk(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2))
+    site = write(one.install("old"), {"invoices/2026/1": "", "invoices/\udcff": ""})
+    write(two.state, {"rescued/x/site/invoices/2": ""})
+    for disk in (one, two):
+        disk.install("new")
         disk.switch("new", "old")
 
     output = Disks(one, two).clean()
-    assert default_storage.listdir("") == ([], ["a", "b", "ä\n"])
-    assert "did not import 1 file from media/ on web2" in output
-    assert f"web1: 3 files in {site} " in output
-    assert f"web2: 1 file in {two.state}/rescued/x/site/media " in output
+    assert f"web1: 2 files in {site}/invoices " in output
+    assert f"web2: 1 file in {two.state}/rescued/x/site/invoices " in output
     assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["data/", "invoices"]' in output
-
-    default_storage.delete("a")
-    default_storage.delete("b")
-    one.switch("new")
-    assert "Imported" not in Disks(absent, one, two).clean()
-    assert default_storage.listdir("") == ([], ["ä\n"])
-
-
-@pytest.mark.exhaustive
-def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Disks(disk := Disk(tmp_path / "web1", tmp_path / "state"))
-    write(disk.install("old"), {"media/a": "1"})
-    disk.install("new", uploads="media")
-    disk.switch("new", "old")
-    monkeypatch.setattr(cluster, "wait_until_healthy", Mock(side_effect=DeployError("There is no primary.")))
-    (problem,) = written_files.clean(cluster, cluster.console, RELEASE)
-    assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
-
-
-@pytest.mark.parametrize("project", ["", "src/"])
-def test_a_shared_directory_below_the_uploads_is_not_imported(tmp_path: Path, project: str) -> None:
-    shared = {"MEDIA_ROOT": f"{project}media", "media/private": f"{project}media/private"}
-    write(tmp_path, {"releases/new/release.json": json.dumps({"uploads": f"{project}media", "shared": shared})})
-    (tmp_path / "current").symlink_to("releases/new")
-    write(tmp_path / "directories" / project, {"media/a": "", "media/private/b": ""})
-    assert [name for _, name, _ in find_uploads(Places(tmp_path, tmp_path))] == ["a"]
 
 
 def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
     write(tmp_path / "data", dict.fromkeys(["a", "scans/b", "scans.txt", "site.db", "site.db-wal", "secrets"], ""))
     site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
     directories = first_data.LocalDirectories(site, tmp_path, [tmp_path / "data/site.db"])
-    data = first_data.LocalData({}, tmp_path / "data", directories)
-    data.copy_to(
-        Mock(), primary := Mock(), Mock(not_uploads=["scans/"], shared={}, shares_uploads=False), tmp_path, Mock()
-    )
+    data = first_data.LocalData({}, tmp_path / "data", directories, ["scans/"])
+    data.copy_to(Mock(), primary := Mock(), Mock(shared={}, shares_uploads=False), tmp_path, Mock())
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./a", "./scans.txt"]
 
@@ -187,7 +130,7 @@ def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = tmp_path / "checkout/src/data"
     monkeypatch.setattr(first_data, "local_databases", lambda: {"default": local / "site.db"})
-    site: Any = SimpleNamespace(project=local.parent, deploy=DEPLOY, stores_uploads=False, shared={})
+    site: Any = SimpleNamespace(project=local.parent, deploy=DEPLOY, stores_uploads=False, shared={}, not_uploads=[])
     write(local, {"site.db": "", "secrets": "A=1", ".env.staging": "A=2", ".gitkeep": ""})
     assert first_data.LocalData.find(site, tmp_path / "checkout", ["default"]) is None
 

@@ -13,7 +13,6 @@ import pytest
 
 from litefs_django._litefs import shared_mounts
 from litefs_django.directories import calls, copying, database, local_files
-from litefs_django.directories.changes import Changes
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import PART_SIZE, Store
 from tests.unit.directories.conftest import content_of
@@ -115,13 +114,6 @@ def test_the_record_outlives_the_database(store: Store, local: Path) -> None:
     with database.plain_file(local.with_name("new.sqlite3")):
         start(store, local)
         assert stored(store) == {"a": b"a"}
-
-
-def test_a_primary_of_format_7(store: Store, local: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(Changes, "add_files")
-    fill(local, contents := dict.fromkeys("ab", b"-"))
-    start(store, local)
-    assert stored(store) == contents
 
 
 def test_progress_within_a_large_file(

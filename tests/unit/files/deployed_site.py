@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 from django.core.files.storage import Storage
 from django.db import models
@@ -19,7 +16,7 @@ from django.test import Client, override_settings
 from django.test.utils import isolate_apps
 from django.urls import path
 
-from litefs_django.deploy.node_settings import STORAGE
+from litefs_django.deploy.node_settings import SHARED_STORAGE
 from litefs_django.files.static import serve
 
 URLCONF = "litefs_django.files.deployed_urls"
@@ -51,18 +48,17 @@ def deployed(directory: Path) -> Iterator[None]:
     settings = override_settings(
         ROOT_URLCONF=URLCONF,
         SITE_URLCONF=__name__,
-        STORAGES={"default": {"BACKEND": STORAGE}},
+        STORAGES={"default": {"BACKEND": SHARED_STORAGE}},
         MEDIA_URL="/media/",
         MEDIA_ROOT=directory / "media",
         MIDDLEWARE=["django.middleware.common.CommonMiddleware"],
         LITEFS_DEPLOY={"DOMAINS": ["site.test", "files.site.test"], "PUBLIC_UPLOADS": ["public/"]},
     )
     try:
-        with settings, patch.object(tempfile, "tempdir", str(directory)):
+        with settings:
             yield
     finally:
         sys.modules.pop(URLCONF, None)
-        subprocess.run(["chmod", "-R", "u+w", directory], check=True)
 
 
 def download(url: str) -> bytes | int:

@@ -1,34 +1,38 @@
-"""The URLs of a deployed site's uploads, and what remains of a deleted one."""
+"""The URLs of a deployed site's uploads, and what remains of a deleted one.
+
+MEDIA_ROOT is a plain directory here. tests/cluster/directories/test_signed_urls.py uses a mount.
+"""
 
 from __future__ import annotations
 
 import os
-import time
+import re
 from collections.abc import Iterator
+from datetime import timedelta
+from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.core.checks import run_checks
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
 from django.core.files.uploadedfile import SimpleUploadedFile
-from django.db import transaction
+from django.core.management import call_command
 from django.db.models.fields.files import FieldFile, FileField
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import read_only_copies, thumbnails
-from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.files import actions, thumbnails
 from litefs_django.files.deployed_views import uploaded_file
-from litefs_django.files.models import MediaFile
-from litefs_django.files.storage import DatabaseStorage
+from litefs_django.files.shared_storage import SharedStorage
+from litefs_django.files.signed_storage import is_signed
 from tests.unit.files.deployed_site import deployed, download, form_for
 
 pytestmark = pytest.mark.django_db
-storage = DeployedStorage()
+storage = SharedStorage()
 
 
 @pytest.fixture(autouse=True)
@@ -41,8 +45,17 @@ def save(name: str, content: bytes = b"text") -> str:
     return storage.save(name, ContentFile(content))
 
 
+def delete(name: str) -> None:
+    """Delete a file, and leave the marker that a shared directory shows for its name."""
+    storage.delete(name)
+    path = Path(storage.path(marker(name)))
+    path.parent.mkdir(exist_ok=True)
+    path.touch()
+    os.utime(path, (0, 0))  # not in this request
+
+
 def test_an_invalid_form_signs_no_imported_file() -> None:
-    DatabaseStorage().save("passport.pdf", ContentFile(b"private"))
+    save("passport.pdf", b"private")
     files: Any = {"file": SimpleUploadedFile("passport.pdf", b"other")}
     form = form_for(storage, "papers")({}, files)
     assert not form.is_valid()
@@ -59,81 +72,39 @@ def test_a_new_thumbnail_is_signed() -> None:
 
 def test_a_later_request_does_not_get_a_deleted_name() -> None:
     url = storage.url(save("a/scan.pdf"))
-    storage.delete("a/scan.pdf")
+    delete("a/scan.pdf")
     assert download(url) == 404
     assert download(storage.url(save("a/scan.pdf", b"new"))) == b"new"
     assert download(url) == 404
 
 
 def test_a_visitor_never_chooses_a_deleted_name() -> None:
-    storage.delete(save("a/scan.pdf"))
+    delete(save("a/scan.pdf"))
     assert storage.save("a/scan.pdf", SimpleUploadedFile("scan.pdf", b"")) != "a/scan.pdf"
-
-
-def test_a_name_that_is_used_and_deleted_during_an_upload() -> None:
-    class Slow(ContentFile):  # type: ignore[type-arg]
-        def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
-            MediaFile.objects.create(name=marker("a/slow.pdf"))
-            yield b"text"
-
-    assert storage.save("a/slow.pdf", Slow(b"")) != "a/slow.pdf"
 
 
 def test_code_can_replace_its_own_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(thumbnails, "patterns", lambda: ["CACHE/*"])
     for name in ("public/a", "CACHE/a", "missing", "replaced"):
-        storage.delete(save(name))
+        delete(save(name))
     assert save("replaced") == "replaced"
     assert not storage.exists("missing")
     for name in ("missing", "public/a", "CACHE/a"):
         assert save(name) == name
 
 
-@pytest.mark.parametrize("is_field", [True, False])
-def test_a_rolled_back_upload(is_field: bool) -> None:
-    def upload() -> str:
-        if is_field:
-            return save(storage.generate_filename("a/scan.pdf"))
-        return storage.save("a/scan.pdf", SimpleUploadedFile("scan.pdf", b""))
-
-    with transaction.atomic():
-        url = storage.url(upload())
-        transaction.set_rollback(True)
-    upload()
-    assert download(url) == 404
-
-
 def test_an_upload_that_is_lost_without_a_trace() -> None:
-    url = storage.url(save(storage.generate_filename("a/scan.pdf")))
-    MediaFile.objects.all().delete()
+    name = save(storage.generate_filename("a/scan.pdf"))
+    url = storage.url(name)
+    os.remove(storage.path(name))
     save(storage.generate_filename("a/scan.pdf"))
     assert download(url) == 404
     assert storage.generate_filename("public/logo.png") == "public/logo.png"
 
 
-def test_a_marker_cannot_be_deleted() -> None:
+def test_no_upload_is_saved_among_the_markers() -> None:
     with pytest.raises(SuspiciousFileOperation, match="records deleted names"):
-        storage.delete(".deleted/0")
-
-
-def test_deleting_by_path() -> None:
-    path = storage.path(save("a/b.txt"))
-    for derived in (f"{path}.thumbnail", os.path.dirname(path)):
-        with pytest.raises(SuspiciousFileOperation, match="not the path of an upload"):
-            storage.delete(derived)
-    storage.delete(path)
-    assert not os.path.exists(path)
-    assert not storage.exists(path)
-    assert download(storage.url("a/b.txt")) == 404
-
-
-def test_a_sweep_spares_the_copies_in_use() -> None:
-    paths = [Path(storage.path(save(name))) for name in ("deleted", "kept", "rolled back", "not committed")]
-    MediaFile.objects.exclude(name="kept").delete()
-    for path in paths[1:3]:
-        os.utime(path.parent, (0, time.time() - 100))
-    read_only_copies.sweep()
-    assert [path.name for path in paths if path.exists()] == ["kept", "not committed"]
+        save(".deleted/0")
 
 
 @pytest.mark.parametrize(
@@ -157,14 +128,13 @@ def test_media_url(media_url: str, script: str | None, expected: str, django_ass
 
 
 def test_urls_that_001e453a_has_made() -> None:
-    DatabaseStorage().save("a//b+ü.txt", ContentFile(b"old"))
-    save("a/b+ü.txt")
+    save("a/b+ü.txt", b"old")  # as the move out of the database names it
     url = "/media/a//b+%C3%BC.txt?signature=wEvqSCJaih7APPWaPvXDwXRhwh4sDKButtluZKBGTYE"
     assert storage.url("a//b+ü.txt") == url
     assert download(url) == b"old"
     with override_settings(MEDIA_URL="/shop/media/", FORCE_SCRIPT_NAME="/shop"):
-        assert download(f"/shop{url}") == b"old"  # the proxy has removed the first "/shop"
-    storage.delete("a//b+ü.txt")
+        assert download(f"/shop{storage.url('a/b+ü.txt').removeprefix('/shop')}") == b"old"
+    delete("a/b+ü.txt")
     assert download(url) == 404
 
 
@@ -227,7 +197,41 @@ def test_urls_lead_to_a_view_that_the_site_has_named() -> None:
         assert storage.url("a/b.txt").startswith("/media/a/b.txt?")
 
 
-def test_the_storage_without_its_app() -> None:
-    assert "litefs_django.E060" not in [each.id for each in run_checks(tags=["litefs"])]
-    with modify_settings(INSTALLED_APPS={"remove": "litefs_django.files"}):
-        assert "litefs_django.E060" in [each.id for each in run_checks(tags=["litefs"])]
+@override_settings(SECRET_KEY="first")
+def test_a_url_lasts_as_long_as_its_key() -> None:
+    (signature,) = parse_qs(urlsplit(storage.url("a/b.png")).query)["signature"]
+    assert [is_signed(name, signature) for name in ("a/b.png", "a/b.png:x", "a/c.png")] == [True, False, False]
+    assert not any(is_signed("a/b.png", each) for each in ("", "é", f"x:{signature}"))
+    with override_settings(SECRET_KEY="second"):
+        assert not is_signed("a/b.png", signature)
+    with override_settings(SECRET_KEY="second", SECRET_KEY_FALLBACKS=["first"]):
+        assert is_signed("a/b.png", signature)
+    with override_settings(LITEFS_DEPLOY={"PUBLIC_UPLOADS": ["a/", "c.png"]}):
+        assert ["?" in storage.url(name) for name in ("a/b.png", "c.png", "c.png.bak")] == [False, False, True]
+        with override_settings(MIDDLEWARE=["django.contrib.auth.middleware.LoginRequiredMiddleware"]):
+            assert "?" in storage.url("c.png")
+
+
+SPELLINGS = ["./a/b.png", "a//b.png", "c/../a/b.png", "../media/a/b.png", "{root}/a/b.png"]
+
+
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_each_spelling_keeps_a_shared_file(spelling: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    root = tmp_path / "media"
+    (root / "a").mkdir(parents=True)
+    (root / "a/b.png").touch()
+    (root / "a/unused.png").touch()
+    monkeypatch.setattr(actions, "is_shared", lambda path: True)
+    monkeypatch.setattr(actions, "_MIN_AGE", timedelta(minutes=-1))
+    monkeypatch.setattr(actions, "_used_names", lambda is_confirmed: {spelling.format(root=root)})
+    storages = {"default": {"BACKEND": "django.core.files.storage.FileSystemStorage"}}
+    with override_settings(MEDIA_ROOT=root, STORAGES=storages):
+        call_command("litefs_files", "unused", "--delete", stdout=StringIO())
+    assert os.listdir(root / "a") == ["b.png"]
+
+
+@pytest.mark.parametrize("start", ["a/report", "a/Dr._Smith", "a/1.2.2027"])
+def test_a_long_name_makes_room_for_its_suffix(start: str) -> None:
+    given = start.ljust(95, "n") + ".pdf"
+    name = storage.save(storage.generate_filename(given), ContentFile(b""), max_length=100)
+    assert re.fullmatch(r"a/\w{85}n_\w{7}\.pdf", name)

@@ -121,7 +121,7 @@ from django.db import connections, models, router
 
 aliases = "default", "archive", "empty"
 databases = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in aliases}
-settings.configure(DATABASES=databases, INSTALLED_APPS=["litefs_django.files"])
+settings.configure(DATABASES=databases, INSTALLED_APPS=["litefs_django", "litefs_django.files"])
 django.setup()
 call_command("migrate", verbosity=0)
 from litefs_django.files.models import MediaFile

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy.on_machine.site_files.directories import link, link_shared, receive
+from litefs_django.deploy.on_machine.site_files.file_lists import derive_list
 from litefs_django.deploy.on_machine.site_files.moving import digest
 from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, Places, files_in, store
 from litefs_django.deploy.on_machine.site_files.unshared import find_in_release, own_directories
-from litefs_django.deploy.on_machine.site_files.uploads import find_uploads, pack_uploads, update_ledger
 
 _EXAMPLES = 3  # files that a survey names for each group
 
@@ -32,9 +32,6 @@ def rescue(places: Places, release: InstalledRelease) -> None:
 def survey(places: Places, project: Path) -> dict[str, Any]:
     """Describe the files that the current release does not see. `project` is its directory of manage.py."""
     current = places.current
-    ledger = update_ledger(places.state, {})
-    upload_keys = {path: key for key, _, path in find_uploads(places)}
-    imported = {path for path, key in upload_keys.items() if ledger.get(key)}
     linked = [path.readlink() for name, path in current.files() if current.is_kept_link(name, path)]
     sources = [
         *(("release", release.written()) for release in places.other_releases()),
@@ -44,19 +41,16 @@ def survey(places: Places, project: Path) -> dict[str, Any]:
     ]
     groups = []
     for kind, files in sources:
-        unseen = {path: name for name, path in files if path not in imported}
+        unseen = {path: name for name, path in files}
         if unseen:
             groups.append({"kind": kind, **_describe(unseen, current, project)})
-    # An upload whose name was taken is not imported, but the ledger has it: another import would not help.
-    needs_import = any(key not in ledger for key in upload_keys.values())
-    return {"groups": groups, "has_uploads": needs_import}
+    return {"groups": groups}
 
 
 def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) -> dict[str, Any]:
     """Summarize these files, given their names by path. Suggest the entries of DIRECTORIES that would keep them."""
     where = os.path.commonpath([path.parent for path in files])
-    uploads_prefix = f"site/{current.manifest.uploads}/"
-    names = [name for name in files.values() if name.startswith("site/") and not name.startswith(uploads_prefix)]
+    names = [name for name in files.values() if name.startswith("site/")]
     directories = own_directories(current.installed, names)
     return {
         "where": where,
@@ -72,12 +66,11 @@ def main(site: str, state: str, command: str, argument: str = "") -> None:
         "link": lambda: link(places, places.release(argument), places.release(argument).manifest.directories),
         "link_shared": lambda: link_shared(places, places.release(argument)),
         "list": lambda: {name: digest(path) for name, path in places.release(argument).files()},
+        "derive_list": lambda: derive_list(places.release(argument)),
         "rescue": lambda: rescue(places, places.release(argument)),
         "survey": lambda: survey(places, Path(argument)),
         "unshared": lambda: [asdict(files) for files in find_in_release(places.current.path, Path.cwd())],
         "receive": lambda: receive(places, Path(argument).resolve()),
-        "pack_uploads": lambda: pack_uploads(places, sys.stdout.buffer),
-        "update_ledger": lambda: update_ledger(places.state, json.load(sys.stdin)),
     }
     try:
         result = commands[command]()

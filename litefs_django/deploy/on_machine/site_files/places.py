@@ -6,14 +6,12 @@ import itertools
 import json
 import os
 import re
-import tarfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
 
-from litefs_django.deploy.on_machine.site_files.moving import digest, place, stream_digest, walk
+from litefs_django.deploy.on_machine.site_files.moving import digest, place, walk
 
 ASIDE = ".litefs-aside-"  # begins the name of a place in site/ for a directory that a link has replaced
 
@@ -53,12 +51,12 @@ class Places:
     def rescued_releases(self) -> list[Path]:
         return _newest_first(self.rescued)
 
-    def rescued_files(self, below: str = "") -> Iterator[tuple[str, Path]]:
+    def rescued_files(self) -> Iterator[tuple[str, Path]]:
         for directory in self.rescued_releases():
-            yield from files_in(directory, below)
+            yield from files_in(directory)
 
-    def kept_files(self, below: str = "", skipped: Collection[Path] = ()) -> Iterator[tuple[str, Path]]:
-        return ((f"site/{path.relative_to(self.kept)}", path) for path in walk(self.kept / below, skipped))
+    def kept_files(self, skipped: Collection[Path]) -> Iterator[tuple[str, Path]]:
+        return ((f"site/{path.relative_to(self.kept)}", path) for path in walk(self.kept, skipped))
 
 
 def _newest_first(directory: Path) -> list[Path]:
@@ -78,12 +76,10 @@ def store(path: Path, directory: Path, name: str) -> None:
 
 @dataclass(frozen=True)
 class Manifest:
-    """The fields of release.json that concern the site's files (packing/release.py). Machine format 3 has none."""
+    """The fields of release.json that concern the site's files (packing/release.py)."""
 
     directories: Sequence[str] = ()
     shared: Mapping[str, str] = field(default_factory=dict)
-    uploads: str = ""
-    not_uploads: Sequence[str] = ()
 
 
 class InstalledRelease:
@@ -94,8 +90,6 @@ class InstalledRelease:
         self.site = path / "site"
         self.may_have_run = has_entry(path, "site") and not has_entry(path, "unused")
         self._kept = kept
-        # Machine format 3 writes no such list.
-        self._has_list = has_entry(path, "files.json")
 
     @cached_property
     def manifest(self) -> Manifest:
@@ -104,31 +98,20 @@ class InstalledRelease:
 
     @cached_property
     def installed(self) -> dict[str, str]:
-        """The digests of the files after BUILD. For a release without that list, those of its archive."""
-        digests = {}
-        # After an error, the remaining files count as the site's, so that none of them is deleted.
-        with suppress(OSError, ValueError, EOFError, tarfile.TarError):
-            for name, file_digest in self._read_digests():
-                digests[name] = file_digest
-        return digests
-
-    def _read_digests(self) -> Iterator[tuple[str, str]]:
-        if self._has_list:
-            listed = json.loads((self.path / "files.json").read_bytes())
-            yield from dict(listed).items()
-            return
-        with tarfile.open(self.path / "archive.tar.gz") as tar:
-            for member in tar:
-                if file := tar.extractfile(member):
-                    yield member.name, stream_digest(file)
+        """The digests of the files after BUILD."""
+        try:
+            return dict(json.loads((self.path / "files.json").read_bytes()))
+        except (OSError, ValueError):
+            # All files then count as the site's, so that none of them is deleted.
+            return {}
 
     def files(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and the path of each file. One that was set aside has its original name."""
         for name, path in itertools.chain(files_in(self.path, "site"), files_in(self.path, "static")):
             yield re.sub(f"^site/{re.escape(ASIDE)}[^/]*/", "site/", name), path
 
-    def written(self, prefix: str = "") -> Iterator[tuple[str, Path]]:
-        return ((name, path) for name, path in self.files() if name.startswith(prefix) and self.is_written(name, path))
+    def written(self) -> Iterator[tuple[str, Path]]:
+        return ((name, path) for name, path in self.files() if self.is_written(name, path))
 
     def is_kept_link(self, name: str, path: Path) -> bool:
         """Return True for the link that a deploy has made to a kept directory."""
@@ -138,24 +121,7 @@ class InstalledRelease:
         """Return True if the site may have created or changed this file."""
         if not self.may_have_run or _BYTECODE.search(name) or self.is_kept_link(name, path):
             return False
-        # The archive lacks the files of BUILD, so only their times tell them from the site's.
-        if not self._has_list and self._dates_from_installation(path):
-            return False
         return name not in self.installed or self.installed[name] != digest(path)
-
-    def _dates_from_installation(self, path: Path) -> bool:
-        """Return True if the file was last changed during the installation. Programs cannot set a ctime.
-
-        Such a file is deleted with its release. So unlike unshared.py, which only warns, this rule never trusts the
-        mtime alone: on a copied disk, the files of BUILD count as the site's, and are rescued.
-        """
-        try:
-            began = (self.path / "archive.tar.gz").stat().st_mtime_ns
-            ended = (self.path / "installed").stat().st_mtime_ns
-            status = path.lstat()
-        except FileNotFoundError:
-            return False
-        return began <= status.st_ctime_ns <= ended and status.st_mtime_ns <= ended
 
 
 def has_entry(directory: Path, name: str) -> bool:

@@ -85,7 +85,7 @@ def find_unshared_static(
 
 
 def find_in_release(release: Path, project: Path) -> list[Unshared]:
-    """Return what was written since the installation. Machine format 3 does not record its end."""
+    """Return what was written since the installation. Return nothing if that has not ended."""
     try:
         status = (release / "files.json").stat()
     except FileNotFoundError:

@@ -18,7 +18,6 @@ import pytest
 
 from litefs_django._litefs.system import waiting
 from litefs_django.deploy.commands import dispatch, interruption, shipping
-from litefs_django.deploy.commands.arguments import normalize_options
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.console import Console
@@ -59,7 +58,7 @@ class _AtOnce:
 
 @cache
 def _parse(*arguments: str) -> dict[str, Any]:
-    return normalize_options(vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments)))
+    return vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments))
 
 
 class Owner:

@@ -12,7 +12,6 @@ from django.core.management import CommandError, call_command
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.commands import dispatch
-from litefs_django.deploy.commands.arguments import normalize_options
 from litefs_django.deploy.common.intent import as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.machine import Machine
@@ -93,8 +92,8 @@ def test_the_status_and_the_alert_say_how_to_replace(owner: Owner, monkeypatch: 
 
 def test_the_status_of_releases_from_earlier_versions(owner: Owner) -> None:
     output = owner.run(World(3), "status")[1]
-    assert "\nRelease A123: commit not recorded, installed 2027-01-15 " in output
-    assert "\nPrevious release Z123: commit not recorded" in output
+    assert "\nRelease A123: commit and date not recorded\n" in output
+    assert "\nPrevious release Z123: commit and date not recorded" in output
 
 
 @pytest.mark.slow
@@ -176,7 +175,7 @@ def test_advised_commands_keep_the_deployment(owner: Owner, monkeypatch: pytest.
     for world, command, advised in cases:
         arguments = f"--deployment=staging {advised}"
         assert f"litefs_deploy {arguments}" in owner.run(world, command)[1]
-        options = normalize_options(vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments.split())))
+        options = vars(litefs_deploy.Command().create_parser("", "").parse_args(arguments.split()))
         assert (options["deployment"], options["subcommand"]) == ("staging", advised.split()[0])
 
 

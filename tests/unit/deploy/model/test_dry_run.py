@@ -61,7 +61,7 @@ def test_plan(
     ("error", "expected_code", "text"),
     [
         (Unreachable("web1 is unreachable"), 1, "web1 is unreachable"),
-        (DeployError("On web1: ImportError"), 0, "no primary can load the deployed release"),
+        (DeployError("On web1: ImportError"), 0, "no primary can report the applied migrations"),
     ],
 )
 def test_a_lost_connection_is_not_blamed_on_the_release(
@@ -89,11 +89,8 @@ def test_a_dry_run_checks_the_shared_directories(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(owner, "_check", check_with_reports)
     monkeypatch.setattr(shipping, "_pack", lambda *arguments: release)
     assert "does not use the shared directory reports" in owner.run(world, "N --dry-run")[1]
-    release = replace(release, shared={"reports": "reports"})
-    world.formats["A"] = 10
-    code, output = owner.run(world, "N --dry-run")
-    assert code == 1
-    assert "too old for shared directories" in output
+    release = replace(release, shared={"reports": "reports", "MEDIA_ROOT": "media"})
+    assert "the deploy moves them into the shared directory" in owner.run(world, "N --dry-run")[1]
 
 
 def test_a_dry_run_checks_the_data_of_a_first_deploy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ DOMAIN = "site.test"
 MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": ["credit"], "G": ["credit", "python"]}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
-_UNNOTICED |= {"hold_workers", "install_release", "start_reader", "store_intent"}
+_UNNOTICED |= {"add_file_lists", "hold_workers", "install_release", "start_reader", "store_intent"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
 _TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
@@ -283,14 +283,12 @@ class World:
                 return "200" if state == "serving" and self.primary else "503"
             case "failing_ports":
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
-            case "run" if "diffsettings" in words:
-                return "SECRET_KEY = 'k'\n### SECRET_KEY_FALLBACKS = []\nTIME_ZONE = 'Asia/Tokyo'"
             case "run":
                 return RESULT + json.dumps(["k"])
             case "status":
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
-        constants |= {"installed_at": "1800000000", "pass_second": str(self.position)}  # each write takes a second
+        constants |= {"pass_second": str(self.position)}  # each write takes a second
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
@@ -436,8 +434,6 @@ class World:
             return RESULT + json.dumps({"names": migrations if self.is_backup_half_migrated else [], "obstacles": []})
         if command[0] == "env" and task not in ("database_files", "rehearse_exported"):
             # The backup is from before the migrations.
-            if migrations and "--check" in command:
-                raise Failed
             return f"{RESULT}{json.dumps(not migrations)}"
         if command[-1].startswith("--task="):
             assert isinstance(data, bytes)
@@ -486,7 +482,7 @@ class World:
             "read_state": {"applied": {"default": [[it] for it in self.applied]}, "has_backup": True} | _TIME_ZONE,
             "rehearse_exported": {"flaws": {}, "names": pending, **costs},
             "rehearse_restored": [],
-            "restore_copies": {"files": ["first", "second"], "lines": [], "moment": moment, "can_try": True},
+            "restore_copies": {"files": ["first", "second"], "lines": [], "moment": moment},
             "sizes": {"default": [1, 1]},
             "trial": {
                 "flaws": {},
