@@ -238,7 +238,7 @@ def test_only_the_majority_has_a_primary_beside_nodes_that_are_too_old(start: St
     cluster.run_for(15, cluster.use_leases)
     refused = cluster.nodes["web3"].status().refused
     assert sorted(refused) == old
-    assert refused["web1"].endswith("too old for this one. Stop all nodes, upgrade each, and start them.")
+    assert refused["web1"].endswith("cannot work with this one. Stop all nodes, upgrade each, and start them.")
     holder = cluster.nodes["web2"].holder
     assert holder in (old if "web2" in old else ["web2", "web3"])
 
