@@ -1,11 +1,11 @@
-"""How long nobody can write when the primary changes: elected by the nodes themselves, and beside it through Consul.
+"""How long nobody can write when the primary changes.
 
 Writers on three nodes write all the time, each at whichever node lets it. What counts is the longest time without an
 acknowledged write around each event, in seconds; each event comes when all of them write. `one waits` is the longest
 time for which a single one had none acknowledged: SQLite holds a statement that was under way on the mount of a LiteFS
 that is killed, for up to ten seconds. `missing` are rows that were acknowledged, and that no node has
-afterwards: what a primary that dies has not sent yet. LITEFS_BENCH_ROUNDS, LITEFS_BENCH_CONSUL_ROUNDS and
-LITEFS_BENCH_ASYNCHRONOUS_ROUNDS say how often each event happens.
+afterwards: what a primary that dies has not sent yet. LITEFS_BENCH_ROUNDS and LITEFS_BENCH_ASYNCHRONOUS_ROUNDS say how
+often each event happens.
 
 The side with readers has eight visitors on the standby, whose pages each read for 0.2 s. Arguments select events, such
 as `lose_node change`.
@@ -31,12 +31,11 @@ from tests.support.visitor import Visitor
 from tests.support.writers import Writers
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "100"))
-CONSUL_ROUNDS = int(os.environ.get("LITEFS_BENCH_CONSUL_ROUNDS", "3"))
 ASYNCHRONOUS_ROUNDS = int(os.environ.get("LITEFS_BENCH_ASYNCHRONOUS_ROUNDS", ROUNDS))
 TURN = 5  # rounds
 WRITERS = 3
 COUNTED = ("acknowledged", "unknown", "missing")
-RAFT, ASYNCHRONOUS, CONSUL = "Raft", "Raft, SYNCHRONOUS_MODE off", "Consul"
+RAFT, ASYNCHRONOUS = "Raft", "Raft, SYNCHRONOUS_MODE off"
 READERS = "Raft, with readers"
 # Of the slowest round with readers, in seconds.
 TARGETS_WITH_READERS = {"whole node lost": {"max": 4.0}, "planned change": {"max": 1.5}, "clean stop": {"max": 1.5}}
@@ -100,12 +99,9 @@ def run(*parts: str) -> list[dict[str, Any]]:
         if name in TARGETS_WITH_READERS:
             sides.append((READERS, {"server": "gunicorn"}, ROUNDS))
         if event not in (lose_standby, pause_standby):
-            sides += [
-                (ASYNCHRONOUS, {"SYNCHRONOUS_MODE": False}, ASYNCHRONOUS_ROUNDS),
-                (CONSUL, {"election": "consul"}, CONSUL_ROUNDS),
-            ]
+            sides.append((ASYNCHRONOUS, {"SYNCHRONOUS_MODE": False}, ASYNCHRONOUS_ROUNDS))
         for side, turns in _take_turns(sides, event).items():
-            wanted = {CONSUL: {}, READERS: TARGETS_WITH_READERS.get(name, {})}.get(side, targets)
+            wanted = TARGETS_WITH_READERS.get(name, {}) if side == READERS else targets
             figures.append({"event": name, "side": side, **_total(turns), "targets": wanted})
     return figures
 
@@ -160,8 +156,7 @@ def _measure(options: dict[str, Any], event: Event, rounds: int) -> dict[str, An
 
 def _round(cluster: Cluster, writers: Writers, event: Event) -> float:
     writers.wait_until_all_write()
-    if cluster.election == "raft":
-        cluster.wait_for(lambda: all(node.is_voting() for node in cluster.nodes), "all nodes vote")
+    cluster.wait_for(lambda: all(node.is_voting() for node in cluster.nodes), "all nodes vote")
     primary = cluster.wait_settled()
     others = cluster.others(primary)
     with Readers([_standby(primary, others)], 8, (0.19, 0.21)) if primary.server else nullcontext():

@@ -27,7 +27,7 @@ def test_check_of_a_healthy_cluster(start_cluster: MakeCluster) -> None:
             assert level(found, subject) == "ok", subject
         assert of(found, "supervisor")["message"] == "litefs_run and LiteFS are running"
         pid = node.litefs_process().pid
-        assert of(found, "port")["message"].startswith(f"the LiteFS of this node ({pid}, litefs")
+        assert of(found, "port")["message"].startswith("the lease process listens on")
         assert of(found, "mount")["message"].endswith(f"(process {pid})")
         others = {other.name: level(found, other.name) for other in nodes if other is not node}
         assert set(others.values()) == {"ok"}

@@ -74,7 +74,7 @@ def there(cluster: Cluster, here: DatabaseWrapper, django_connection: DjangoConn
 
 @pytest.fixture(params=["lease", "mount"])
 def shown_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With Consul, connections know no deadline, and only the mount shows a lost role. "mount" fakes that."""
+    """On one's own LiteFS, connections know no deadline, and only the mount shows a lost role. "mount" fakes that."""
     if request.param == "mount":
         monkeypatch.setattr(DatabaseFile, "has_valid_lease", lambda file: True)
 

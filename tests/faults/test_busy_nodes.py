@@ -23,7 +23,6 @@ from tests.support.history import longest_pause
 from tests.support.node import Node
 from tests.support.readers import Readers
 from tests.support.traffic import Traffic
-from tests.support.variants import exhaustive
 from tests.support.verdicts import check_duration
 from tests.support.visitor import Visitor, now
 
@@ -170,7 +169,7 @@ def test_no_stream_outlasts_an_outage(hosts: Cluster) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("options", [{}, {"election": "static"}, exhaustive({"election": "consul"})], ids=str)
+@pytest.mark.parametrize("options", [{}, {"election": "static"}], ids=str)
 def test_reads_without_a_primary(start_cluster: MakeCluster, options: dict[str, Any]) -> None:
     """LiteFS needs its lock after each attempt to connect. Readers make room only if the attempt can succeed."""
     cluster = start_cluster(2, server="gunicorn", **options)
@@ -189,23 +188,6 @@ def test_reads_without_a_primary(start_cluster: MakeCluster, options: dict[str, 
         cluster.wait_for(has_served_more, "more pages are served")
         assert max(waits) <= NOT_WAITING
 
-        if cluster.election == "consul":
-            assert cluster.wait_primary() is replica
         cluster.start()
         assert Visitor().tag(replica).status == 200
         cluster.wait_equal()
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("read", [exhaustive(crowd_on), open_transaction])
-def test_a_transaction_waits_when_consul_loses_the_primary(start_cluster: MakeCluster, read: Any) -> None:
-    cluster = start_cluster(2, server="gunicorn", election="consul", MAX_REPLICATION_WAIT=600)
-    primary, replica = cluster.primary, cluster.replica
-    litefs = LiteFSClient(f"http://{replica.address}:{replica.http_port}")
-    with read(replica):
-        with read_without_backend(replica):
-            assert Visitor().tag(primary).status == 200
-            cluster.wait_for(litefs.waits_for_readers, "the transaction has arrived")
-            primary.kill("all")
-            cluster.consul.expire("litefs")
-        cluster.wait_for(replica.is_primary, "the replica has taken over", CATCH_UP)

@@ -72,7 +72,7 @@ def test_commands_never_run_on_two_nodes(make_cluster: MakeCluster, tmp_path: Pa
 def test_restart_delay_of_a_command_grows(make_cluster: MakeCluster) -> None:
     node, replica = make_cluster(2, election="static").nodes
     marked = "sh -c 'echo process $$; exec sleep 1000'"
-    node.start_and_wait("--on-primary", marked, "echo done")
+    node.start_and_wait("--bootstrap", "--on-primary", marked, "echo done")
     replica.start_and_wait("--on-primary", marked)
 
     def started(count: int) -> psutil.Process:
@@ -84,10 +84,11 @@ def test_restart_delay_of_a_command_grows(make_cluster: MakeCluster) -> None:
     node.wait_for_line("primary-2 | done", count=4)
     ended = len(node.found("primary-2 exited: exit code 0"))
     assert 3 <= ended < 10
-    # The command of a fixed primary survives a restart of LiteFS.
+    # The command ends with the role, and starts again with it.
     node.crash_litefs()
     node.wait_for(node.is_primary, "it is the primary again")
-    assert worker.is_running()
+    assert started(5).is_running()
+    assert not worker.is_running()
     assert node.stop() == 0
     assert not replica.found("primary-1")
     assert replica.stop() == 0

@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.fixtures import MakeCluster
 from tests.support.pages import authors, held
-from tests.support.variants import exhaustive
 
 
 def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> None:
@@ -36,16 +35,13 @@ def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> 
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("election", ["static", exhaustive("consul")])
-def test_a_start_without_a_primary_needs_all_migrations(make_cluster: MakeCluster, election: str) -> None:
-    cluster = make_cluster(election=election, server="gunicorn")
+def test_a_start_without_a_primary_needs_all_migrations(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(election="static", server="gunicorn")
     cluster.start("--migrate")
     cluster.wait_equal()
     current, newer = cluster.replicas
     for node in cluster.nodes:
         node.kill_remaining()
-    if election == "consul":
-        cluster.consul.clean_up()
     newer.django["MORE_APPS"] = ["django.contrib.sites"]
     current.start("--migrate")
     newer.start("--migrate")

@@ -56,7 +56,7 @@ def test_hanging_commit(make_cluster: MakeCluster) -> None:
     """The stop waits neither for it nor for a node that does not answer."""
     cluster = make_cluster(2, election="static")
     node = cluster.primary
-    cluster.start(nodes=[node])
+    cluster.start("--bootstrap", nodes=[node])
     commit_lock = FileLock(commit_lock_path(node.run_path, "db.sqlite3"))
     assert commit_lock.acquire(5)
     started = time.monotonic()
@@ -110,7 +110,7 @@ def test_replica_waits_for_its_primary(make_cluster: MakeCluster) -> None:
     replica.start()
     for second in range(1, 4):
         replica.wait_for_line(f"({second} s)")
-    url = f"http://127.0.0.1:{primary.http_port}/info"
+    url = f"https://127.0.0.1:{primary.member['RELAY_PORT']}/info"
     assert replica.found(f"litefs_run | waiting for node1, the PRIMARY: {url} did not answer: Connection refused (3 s)")
     assert not replica.found("app |")
     litefs = replica.litefs_process()

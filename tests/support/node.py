@@ -86,7 +86,7 @@ class Node(Processes, Endpoint):
 
     @property
     def is_witness(self) -> bool:
-        return bool(self.member.get("WITNESS"))
+        return "NODES" in self.litefs and bool(self.member.get("WITNESS"))
 
     def variables(self, **database: Any) -> dict[str, str]:
         """Return the environment of the project's processes. `database` changes keys of the default database."""

@@ -1,4 +1,4 @@
-"""Checks of switchovers, with Raft and with Consul."""
+"""Checks of switchovers."""
 
 from __future__ import annotations
 

@@ -22,7 +22,12 @@ from litefs_django._litefs.databases.positions import Positions, Txids, has_reac
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
-from litefs_django._litefs.raft.rules.in_sync import InSync, refusal_beside_newer, refusal_without_record
+from litefs_django._litefs.raft.rules.in_sync import (
+    InSync,
+    refusal_at_first_start,
+    refusal_beside_newer,
+    refusal_without_record,
+)
 from litefs_django._litefs.raft.rules.layout import FAR, Layout
 from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
 from litefs_django._litefs.synchronous.receipts import ReceiptSender
@@ -358,13 +363,17 @@ class Candidacy:
         if record.final is not None and self.is_stopping():
             # If all nodes are stopping, this one's commits might reach no other (DESIGN.md, "All nodes stop").
             return _Verdict()
-        if missing := self.member.reports.missing_members:
-            return _Verdict(reason=refusal_without_record(missing))
+        missing = self.member.reports.missing_members
+        is_fixed = self.member.fixed_primary is not None
         if self.member.reports.is_first_election:
+            if missing:
+                return _Verdict(reason=refusal_at_first_start(missing))
             if self.positions is None:
                 return _Verdict()
             if ahead := self._find_rivals_ahead():
-                return _Verdict(reason=refusal_beside_newer(ahead, is_fixed=self.member.fixed_primary is not None))
+                return _Verdict(reason=refusal_beside_newer(ahead, is_fixed=is_fixed))
+        elif missing:
+            return _Verdict(reason=refusal_without_record(missing))
         received = self.receipts.received if self.receipts else None
         if record.allows(name, self.positions, received):
             return _Verdict(record)
@@ -372,7 +381,6 @@ class Candidacy:
             # LiteFS does not answer, so nothing is known to be wrong with the data.
             return _Verdict()
         hopeful = self._find_hopeful(record)
-        is_fixed = self.member.fixed_primary is not None
         return _Verdict(reason=record.refusal(name, self.member.peers, hopeful, received, is_fixed=is_fixed))
 
     def _is_alone(self, record: InSync) -> bool:

@@ -25,11 +25,8 @@ def wait_until_tested(primary: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("election", ["raft", "static"])
-def test_state(start_cluster: MakeCluster, tmp_path: Path, election: str) -> None:
-    """With Raft, each node shows the state. Otherwise only the primary does."""
-    lease = {"LEASE_TTL": LONG_LEASE} if election == "raft" else {}
-    cluster = start_cluster(2, election=election, BACKUP=f"file://{tmp_path}/backup", **lease)
+def test_state(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(2, BACKUP=f"file://{tmp_path}/backup", LEASE_TTL=LONG_LEASE)
     primary, replica = cluster.primary, cluster.replica
     wait_until_tested(primary)
     output = primary.run_command("litefs_status").stdout
@@ -43,7 +40,7 @@ def test_state(start_cluster: MakeCluster, tmp_path: Path, election: str) -> Non
 
     assert "litefs_django_backup_behind_seconds{" not in replica.succeed(*METRICS)
     shown = [backup.node for backup in cluster_status(replica.settings).backups]
-    assert shown == ([primary.name] if election == "raft" else [])
+    assert shown == [primary.name]
 
 
 def test_outage(start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

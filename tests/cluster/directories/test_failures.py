@@ -73,7 +73,7 @@ def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("election", ["raft", exhaustive("static"), exhaustive("consul")])
+@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
 def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election: str) -> None:
     cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
     for node in cluster.nodes:

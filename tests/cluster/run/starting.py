@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from tests.support.node import Node
-
-# For tests that do not depend on the lease: a fixed primary starts in half the time.
-without_raft = pytest.mark.parametrize("node", [{"election": "static"}], indirect=True, ids=["static"])
 
 
 def run_once(node: Node, *arguments: str, code: int = 0, **options: Any) -> str:

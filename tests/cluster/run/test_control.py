@@ -18,7 +18,6 @@ from litefs_django import __version__
 from litefs_django._litefs import overload
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
-from tests.cluster.run.starting import without_raft
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
@@ -125,7 +124,6 @@ def test_hanging_clients(running: Node) -> None:
         assert running.is_up()
 
 
-@without_raft
 def test_another_user_is_refused(node: Node) -> None:
     if os.geteuid():
         pytest.skip("only root can become another user")
@@ -152,7 +150,7 @@ def test_promote_with_a_static_primary(static_pair: list[Node]) -> None:
     for refused in (first.run_command("litefs_promote", "node2"), second.run_command("litefs_promote")):
         assert refused.returncode == 1
         assert 'LITEFS["LEADER_ELECTION"] is "static"' in refused.stdout
-        assert "To change it:\n1. Stop litefs_run on node1.\n" in refused.stdout
+        assert "To change it:\n1. Stop litefs_run on all nodes, node1 first.\n" in refused.stdout
     assert "node1 is already the primary." in first.succeed("litefs_promote")
     assert "node1 is already the primary." in second.succeed("litefs_promote", "node1")
 

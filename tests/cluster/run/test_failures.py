@@ -18,15 +18,13 @@ import pytest
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
-from tests.cluster.run.starting import without_raft
 from tests.support.applications import IDLE, READER, WRITERS, acknowledged, python
-from tests.support.machine import free_ports, mount_points, suspend, unmount
+from tests.support.machine import mount_points, suspend, unmount
 from tests.support.node import DATABASE, Node
 from tests.support.plain import select, write
 
 
 @pytest.mark.slow
-@without_raft
 def test_litefs_hangs(node: Node) -> None:
     """It is restarted, also without a lease that could expire. SIGSTOP stands for LiteFS's deadlock, which is rare."""
     node.start_and_wait(application=python(READER))
@@ -64,7 +62,6 @@ def test_vacuum_without_django(node: Node) -> None:
 
 
 @pytest.mark.slow
-@without_raft
 def test_a_failed_litefs_is_restarted_while_stderr_blocks(node: Node, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "stderr")
     with open(os.open(pipe, os.O_RDWR | os.O_NONBLOCK), "wb", buffering=0) as filler, pipe.open("wb") as stderr:
@@ -129,12 +126,14 @@ def test_supervisor_killed(node: Node) -> None:
     node.assert_nothing_left()
 
 
-@without_raft
 @pytest.mark.exhaustive
 def test_stacked_dead_mounts(node: Node) -> None:
     node.start_and_wait()
     config = (node.run_path / "litefs.yml").read_text()
-    config = config.replace(str(node.data), f"{node.data}2").replace(str(node.http_port), str(free_ports(1)[0]))
+    config = config.replace(str(node.data), f"{node.data}2").replace(
+        node.litefs_url.removeprefix("http://"), "127.0.0.1:0"
+    )
+    config = config[: config.index("lease:")] + "lease: {type: static, candidate: true}"
     (node.directory / "second.yml").write_text(config)
     with subprocess.Popen(
         [node.litefs["BINARY"], "mount", "-config", node.directory / "second.yml", "-skip-unmount"],
@@ -152,7 +151,6 @@ def test_stacked_dead_mounts(node: Node) -> None:
 
 
 @pytest.mark.slow
-@without_raft
 def test_application_killed(node: Node) -> None:
     """litefs_run exits with its exit code, and stops its workers."""
     code = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {IDLE!r}]).wait()"
@@ -185,7 +183,6 @@ def test_killed_under_writers(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_sigbus(node: Node) -> None:
     """SQLite maps the -shm file into memory, so an exit of LiteFS can kill readers with SIGBUS."""
     worker = f"{sys.executable} -c 'import time; print(\"worker\", flush=True); time.sleep(1000)'"
@@ -202,7 +199,6 @@ def test_sigbus(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_blocked_stdout(node: Node) -> None:
     """The supervisor keeps running: it updates the node file and restarts LiteFS."""
     flood = "while True: print('x' * 1000)"
@@ -232,7 +228,6 @@ for _ in range(5):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("prefix", [["unshare", "--pid", "--fork"], ["unshare", "--pid", "--fork", "--mount-proc"]])
-@without_raft
 def test_as_pid_1(node: Node, prefix: list[str]) -> None:
     """The supervisor reaps orphans."""
     node.start_and_wait(application=python(ORPHANS + IDLE), prefix=prefix)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.run.starting import without_raft
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
@@ -51,7 +50,6 @@ def test_address(node: Node, prefix: list[str]) -> None:
     assert node.stop() == 0
 
 
-@without_raft
 def test_name(node: Node, prefix: list[str], hosts: Path) -> None:
     """Without Raft, LiteFS itself listens on the address."""
     node.member["ADDRESS"] = NAME

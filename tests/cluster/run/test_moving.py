@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.run.starting import without_raft
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import Node
 from tests.support.plain import make_file, names_in
@@ -34,7 +33,6 @@ def test_move_a_project(start_cluster: MakeCluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_stop_during_an_import(node: Node, tmp_path: Path) -> None:
     """The import fails and changes nothing."""
     node.start_and_wait()

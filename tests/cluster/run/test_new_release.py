@@ -8,7 +8,6 @@ import socket
 
 import pytest
 
-from tests.cluster.run.starting import without_raft
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.machine import ROOT
 from tests.support.node import Node
@@ -24,7 +23,6 @@ def install(node: Node, line: str) -> None:
     node.environment |= {"DJANGO_SETTINGS_MODULE": "release", "PYTHONPATH": f"{ROOT}:{directory}"}
 
 
-@without_raft
 def test_reload_only_a_release_that_can_start(node: Node) -> None:
     install(node, "")
     node.start_and_wait()

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.run.starting import run_once, without_raft
+from tests.cluster.run.starting import run_once
 from tests.support.applications import IGNORES_SIGTERM, python
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.migrations import SLOW, project
@@ -30,7 +30,6 @@ while is_parent or not os.path.exists(sys.argv[1]):
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_processes_of_commands_after_a_kill_of_litefs_run(node: Node, tmp_path: Path) -> None:
     """The next litefs_run waits until they have ended, and litefs_status says how to find them."""
     end = tmp_path / "end"
@@ -91,7 +90,7 @@ def test_commands_follow_the_role(make_cluster: MakeCluster) -> None:
 @pytest.mark.slow
 def test_replica_waits_for_the_primarys_migrations(make_cluster: MakeCluster) -> None:
     primary, replica = make_cluster(2, election="static", django=FEW_MIGRATIONS).nodes
-    primary.start_and_wait()
+    primary.start_and_wait("--bootstrap")
     replica.start("--migrate", application=["true"])
     replica.wait_for_line("litefs_run | waiting for the primary's migrations (2 s)")
     assert not replica.found("app |")
@@ -118,7 +117,7 @@ os.execv(sys.executable, [sys.executable, "-m", "litefs_django._litefs.superviso
 @pytest.mark.exhaustive
 def test_migrations_that_never_arrive(make_cluster: MakeCluster) -> None:
     primary, replica = make_cluster(2, election="static").nodes
-    primary.start_and_wait()
+    primary.start_and_wait("--bootstrap")
     with replica.popen(python(SHORT_TIMEOUT), stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         output, _ = process.communicate(timeout=30)
     assert process.returncode == 1
@@ -131,7 +130,7 @@ def test_migrations_that_never_arrive(make_cluster: MakeCluster) -> None:
 @pytest.mark.exhaustive
 def test_sigterm_while_waiting_for_migrations(make_cluster: MakeCluster) -> None:
     primary, replica = make_cluster(2, election="static").nodes
-    primary.start_and_wait()
+    primary.start_and_wait("--bootstrap")
     replica.start("--migrate")
     replica.wait_for_line("waiting for the primary's migrations")
     assert replica.stop() == 0
@@ -139,7 +138,6 @@ def test_sigterm_while_waiting_for_migrations(make_cluster: MakeCluster) -> None
     assert primary.stop() == 0
 
 
-@without_raft
 def test_failing_migration(node: Node) -> None:
     node.django["DATABASE"] = {"OPTIONS": {"no_such_option": 1}}
     assert "litefs_run | The migrations failed. " in run_once(node, "--migrate", code=1)
@@ -184,7 +182,6 @@ class Migration(migrations.Migration):
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_processes_started_by_a_migration_are_stopped(node: Node, tmp_path: Path) -> None:
     node.django |= FEW_MIGRATIONS
     node.environment |= project(tmp_path, STARTS_PROCESS)
@@ -197,7 +194,6 @@ def test_processes_started_by_a_migration_are_stopped(node: Node, tmp_path: Path
 
 
 @pytest.mark.slow
-@without_raft
 def test_sigterm_during_a_migration(node: Node, tmp_path: Path) -> None:
     node.django |= FEW_MIGRATIONS
     node.environment |= project(tmp_path, SLOW)

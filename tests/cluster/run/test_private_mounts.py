@@ -6,7 +6,6 @@ import os
 
 import pytest
 
-from tests.cluster.run.starting import without_raft
 from tests.support.applications import python
 from tests.support.node import Node
 
@@ -44,7 +43,6 @@ def read_only_root(node: Node) -> list[str]:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("allow_other", [False, True])
-@without_raft
 def test_the_application_gets_a_temporary_directory(node: Node, allow_other: bool) -> None:
     node.litefs["ALLOW_OTHER"] = allow_other
     node.environment.pop("TMPDIR", None)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.run.starting import refusal, without_raft
+from tests.cluster.run.starting import refusal
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 
@@ -29,7 +29,6 @@ def test_mount_path_is_a_symbolic_link(node: Node) -> None:
     assert "is a symbolic link" in refusal(node)
 
 
-@without_raft
 def test_settings(node: Node) -> None:
     node.litefs["MOUNT_PTAH"] = "/x"
     node.litefs["PRIMARY"] = "node9"
@@ -51,7 +50,6 @@ def test_system_checks(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_unknown_key_of_litefs_yml(node: Node) -> None:
     """LiteFS itself reports it."""
     node.litefs["LITEFS_YML"] = {"log": {"fromat": "json"}}
@@ -100,18 +98,16 @@ def test_directory_that_cannot_be_created(node: Node) -> None:
     assert 'LITEFS["DATA_PATH"]' in refusal(node)
 
 
-@without_raft
 def test_port_in_use(node: Node) -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", node.http_port))
+        taken.bind(("127.0.0.1", node.member["RELAY_PORT"]))
         taken.listen()
         output = refusal(node)
-    assert f"another process ({os.getpid()}, " in output
+    assert "(Address already in use)" in output
     assert "litefs |" not in output
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_litefs_cannot_start(node: Node) -> None:
     node.litefs["LITEFS_YML"] = {"log": {"format": "xml"}}
     output = refusal(node)
@@ -140,7 +136,6 @@ def test_path_in_use(running: Node, second: Node, shared: str) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_path_in_use_while_litefs_is_down(node: Node, second: Node) -> None:
     """Nothing is mounted, but MOUNT_PATH is locked."""
     binary = node.directory / "litefs"

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.run.starting import run_once, without_raft
+from tests.cluster.run.starting import run_once
 from tests.support.applications import python
 from tests.support.machine import ROOT
 from tests.support.node import Node
@@ -43,7 +43,6 @@ def test_a_start_shows_no_line_of_litefs(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_other_users_have_access_with_any_umask(node: Node) -> None:
     node.litefs["ALLOW_OTHER"] = True
     node.start_and_wait(umask=0o077)
@@ -52,7 +51,6 @@ def test_other_users_have_access_with_any_umask(node: Node) -> None:
     assert mode(node.run_path / "litefs.yml") == 0o600
 
 
-@without_raft
 def test_supervisor_is_small(node: Node) -> None:
     # Coverage tools need much memory.
     node.environment = {name: value for name, value in node.environment.items() if not name.startswith("COVERAGE")}
@@ -64,7 +62,6 @@ def test_supervisor_is_small(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_package_beside_manage_py(node: Node, tmp_path: Path) -> None:
     """The supervisor finds litefs_django although it removes this directory from its path."""
     project = tmp_path / "project"
@@ -78,7 +75,6 @@ def test_package_beside_manage_py(node: Node, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@without_raft
 def test_first_start_that_was_interrupted(node: Node) -> None:
     """RUN_PATH then has files of litefs_run, but no node.json, which is written last."""
     run_once(node, application=["true"])
@@ -86,7 +82,6 @@ def test_first_start_that_was_interrupted(node: Node) -> None:
     run_once(node, application=["true"])
 
 
-@without_raft
 def test_arguments_and_environment_of_the_application(node: Node) -> None:
     node.environment["ADDED"] = "$PATH and spaces"
     arguments = ["-v", "3", "--migrate", "--", "-x", "--"]
@@ -96,7 +91,6 @@ def test_arguments_and_environment_of_the_application(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_closed_terminal_stops_the_node(node: Node) -> None:
     ours, theirs = os.openpty()
     # Make it the controlling terminal, so that closing it sends SIGHUP.

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.cluster.run.starting import run_once, without_raft
+from tests.cluster.run.starting import run_once
 from tests.support.applications import IDLE, WRITERS, acknowledged, python
 from tests.support.damage import execute
 from tests.support.fixtures import LONG_LEASE, MakeCluster
@@ -20,7 +20,6 @@ from tests.support.node import DATABASE, Node
 pytestmark = pytest.mark.slow
 
 
-@without_raft
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("kill -TERM $$", 128 + signal.SIGTERM)])
 def test_application_exits(node: Node, script: str, code: int) -> None:
     run_once(node, application=["sh", "-c", script], code=code)
@@ -28,7 +27,6 @@ def test_application_exits(node: Node, script: str, code: int) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@without_raft
 def test_exit_code_after_a_signal(node: Node, number: signal.Signals) -> None:
     node.start_and_wait(application=python(IDLE, "7"))
     assert node.stop(number=number) == 7
@@ -38,7 +36,6 @@ def test_exit_code_after_a_signal(node: Node, number: signal.Signals) -> None:
 
 
 @pytest.mark.exhaustive
-@without_raft
 def test_exit_code_if_sigterm_kills_the_application(node: Node) -> None:
     node.start(application=["sleep", "1000"])
     node.wait_for(lambda: node.status().get("application"), "the application runs")

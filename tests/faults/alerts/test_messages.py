@@ -49,7 +49,7 @@ class Owner:
             # A node that lacks an entry would send it again if the sender died now.
             serials = [{key: entry["serial"] for key, entry in ledger.items()} for ledger in ledgers]
             is_pending = any(entry["pending"] for ledger in ledgers for entry in ledger.values())
-            return not is_pending and (self.cluster.election != "raft" or all(each == serials[0] for each in serials))
+            return not is_pending and all(each == serials[0] for each in serials)
 
         self.cluster.wait_for(is_all_sent, "all nodes have the same entries, and none to send")
         assert len(self.recipients.mails) == len(self.recipients.posts) == self._count, self.recipients.mails

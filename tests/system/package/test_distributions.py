@@ -141,7 +141,7 @@ class TestContents:
 
     def test_git_gives_the_same_wheel(self, tmp_path: Path) -> None:
         """README.md installs from git until there is a release."""
-        requirement = f"litefs-django[build,raft] @ git+file://{DIST.parent}"
+        requirement = f"litefs-django[build] @ git+file://{DIST.parent}"
         run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", tmp_path, requirement)
         assert [path.name for path in tmp_path.iterdir()] == [only(PURE).name], "Commit your changes first."
 

@@ -58,7 +58,8 @@ ECHO = """
 def alone(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Installation]:
     """The extra that the test's name ends with. After the installation, the test has no route out."""
     require(network_problem())
-    site = Installation(tmp_path, f"{wheel_for(HERE)}[{request.node.name.removeprefix('test_')}]")
+    extra = request.node.name.removeprefix("test_")
+    site = Installation(tmp_path, f"{wheel_for(HERE)}{'' if extra.endswith('no_extra') else f'[{extra}]'}")
     add(site, "settings.py", SITE)
     add(site, "urls.py", URLS)
     with Network(1) as network, network.visiting(1):
@@ -114,18 +115,13 @@ def test_local(alone: Installation) -> None:
         assert asyncio.run(echo()) == "hello"
 
 
-def test_raft(alone: Installation) -> None:
-    add(alone, "settings.py", 'LITEFS["LEADER_ELECTION"] = "raft"')
-    alone.shows_that_it_runs()
-
-
 @pytest.mark.exhaustive
-def test_asgi(alone: Installation) -> None:
+def test_forwarding_under_asgi_needs_no_extra(alone: Installation) -> None:
     nodes = {
-        f"web{number}": {"ADDRESS": "127.0.0.1", "HTTP_PORT": 9000 + number, "URL": f"http://127.0.0.1:800{number}"}
+        f"web{number}": {"ADDRESS": "127.0.0.1", "RELAY_PORT": 9000 + number, "URL": f"http://127.0.0.1:800{number}"}
         for number in (1, 2)
     }
-    add(alone, "settings.py", f'LITEFS.update(NODES={nodes}, LEADER_ELECTION="static", PRIMARY="web1", NODE="web1")')
+    add(alone, "settings.py", f'LITEFS.update(NODES={nodes}, PRIMARY="web1", NODE="web1")')
     add(alone, "settings.py", 'LITEFS["DRAIN_TIME"] = 0')
     add(alone, "replica.py", 'from settings import *\nLITEFS["NODE"] = "web2"')
     add(alone, "replica.py", 'for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH"): LITEFS[key] += "2"')
@@ -142,7 +138,7 @@ def test_asgi(alone: Installation) -> None:
         asyncio.run(post())
     """
     server = (alone.python, "-m", "django", "runserver", "--noreload", "8001")
-    with serving(alone, "-m", "django", "litefs_run", "--migrate", "--", *server):
+    with serving(alone, "-m", "django", "litefs_run", "--bootstrap", "--migrate", "--", *server):
         assert "served by web1" in on_node(alone, code, "--settings=replica")
 
 

@@ -30,8 +30,6 @@ INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_
 DATABASES = {{"default": {{"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
 LITEFS = {{
     "BINARY": {binary!r},
-    "LEADER_ELECTION": "static",
-    "PRIMARY": "web1",
     "NODE": os.environ.get("NODE"),
     "NODES": {{"web1": {{"ADDRESS": "127.0.0.1", "URL": "http://127.0.0.1:8000"}}}},
     "SECRET": os.environ.get("LITEFS_SECRET"),

@@ -262,6 +262,14 @@ def refusal_without_record(lost: Sequence[str]) -> str:
     )
 
 
+def refusal_at_first_start(absent: Sequence[str]) -> str:
+    """Return why there is no first primary while these nodes are not connected."""
+    return (
+        f"the first start needs all nodes, since any of them may have the newest data. Start {' and '.join(absent)}. "
+        "If that is impossible, restart litefs_run with --bootstrap"
+    )
+
+
 def refusal_beside_newer(ahead: Collection[str], *, is_fixed: bool) -> str:
     """Return why a node cannot become the first primary of nodes that have data."""
     return f"it lacks transactions of {' and '.join(sorted(ahead))}. {_leave_role_to(ahead, is_fixed=is_fixed)}"
