@@ -36,7 +36,6 @@ if not DEBUG:
     LITEFS = {
         "NODE": os.environ["NODE"],
         "NODES": json.loads(os.environ["LITEFS_NODES"]),
-        "LEADER_ELECTION": "raft",
         "READS": READS,
         "SECRET": os.environ["LITEFS_SECRET"],
         "MOUNT_PATH": os.environ.get("LITEFS_MOUNT_PATH", "/litefs"),

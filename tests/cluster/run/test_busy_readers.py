@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from django.db import transaction
 
@@ -25,18 +23,12 @@ while True:
         time.sleep(0.02)
 """
 
-pytestmark = [
-    pytest.mark.slow,
-    # With Raft, the lease process follows the transactions. With a fixed primary or Consul, the supervisor does.
-    pytest.mark.parametrize(
-        "options", [{"LEASE_TTL": LONG_LEASE}, {"election": "static"}], ids=["raft", "static"], scope="module"
-    ),
-]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def pair(shared_cluster: MakeCluster, options: dict[str, Any]) -> Cluster:
-    cluster = shared_cluster(2, **options)
+def pair(shared_cluster: MakeCluster) -> Cluster:
+    cluster = shared_cluster(2, LEASE_TTL=LONG_LEASE)
     wait_until_applied(cluster)
     return cluster
 

@@ -43,7 +43,7 @@ def test_all_settings_are_documented() -> None:
     sections += [config.AlertsConfig, config.ConsulConfig, config.MetricsConfig]
     declarations = [(each.name, each.metadata.get("declaration")) for section in sections for each in fields(section)]
     keys = {declared.key or name.upper() for name, declared in declarations if declared}
-    text = (REFERENCE / "settings.md").read_text() + (REFERENCE / "without_raft.md").read_text()
+    text = (REFERENCE / "settings.md").read_text()
     documented = set(re.findall(r"^(?:#+| *-) `([A-Z_]+)`(?::|$)", text, re.MULTILINE))
     assert keys - {"LITEFS_YML"} == documented - {"NODES", "CONSUL", "METRICS", "ALERTS"}
 
