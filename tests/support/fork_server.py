@@ -9,7 +9,6 @@ With `FORKED` in its environment, any Python command is a fork, and so are the D
 
 from __future__ import annotations
 
-import _socket
 import atexit
 import ctypes
 import faulthandler
@@ -169,7 +168,6 @@ def _preload() -> None:
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
-    socket.inet_ntop = _socket.inet_ntop  # PySyncObj breaks it, and only the lease process mends that
     for name in [name for name in sys.modules if name.partition(".")[0] == "gunicorn"]:
         del sys.modules[name]  # it keeps the directory in which it was imported; what it has imported stays
     assert not sys.modules["django.conf"].settings.configured

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
+import lz4.frame
+
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.databases.positions import Position, Positions
 from litefs_django._litefs.system.paths import exists
@@ -266,9 +268,6 @@ def read_header(path: Path) -> Header:
 
 def read_pages(path: Path) -> Iterator[Page]:
     """Yield the pages of a file of any size, in ascending order. Raise OSError, with EIO if the file is damaged."""
-    # Import it only here: the check E050 has to run without lz4, to report that it is missing.
-    import lz4.frame
-
     with path.open("rb") as file:
         try:
             _, flags, page_size, *_ = HEADER.unpack(file.read(HEADER.size))

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from litefs_django._litefs.health.deploy_commands import with_command
 from litefs_django._litefs.health.facts import Facts
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.rules import REPLACE_FIXED_PRIMARY, Problem, Rule
 from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
@@ -91,7 +91,7 @@ def _advise(facts: Facts, record: InSync) -> str:
     start = " or ".join(needed) or "all nodes with their own disks"
     best = _most_advanced(facts, record)
     if facts.settings.has_fixed_primary and best != facts.settings.cluster.primary:
-        return f'Start {start}. If that data is lost for good, set LITEFS["PRIMARY"] to {best or "another node"}.'
+        return f"Start {start}. If that data is lost for good, {REPLACE_FIXED_PRIMARY}"
     chosen = f"{best}, the most advanced node that answers" if best else "that node"
     return with_command(
         f"Start {start}. If that data is lost for good, run `manage.py litefs_promote {best or 'NODE'} "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings
 from litefs_django._litefs.health.deploy_commands import CHECK, REGAIN_MAJORITY, STOP_OTHER, with_command
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.rules import REPLACE_FIXED_PRIMARY, Problem, Rule
 from litefs_django._litefs.peers.peers import NodeReport
 
 if TYPE_CHECKING:  # each server imports this module, and needs none of Raft's
@@ -18,7 +18,7 @@ _NO_MAJORITY = (
     "then, the site is read-only, and pages may show old data."
 )
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
-    "static": ('Start the node in LITEFS["PRIMARY"]. If its data is lost, set that to another node.', None),
+    "static": (f'Start the node in LITEFS["PRIMARY"]. If its data is lost for good, {REPLACE_FIXED_PRIMARY}', None),
     "raft": (_NO_MAJORITY, REGAIN_MAJORITY),
 }
 

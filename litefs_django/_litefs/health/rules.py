@@ -19,6 +19,10 @@ _NO_DNS = "While a machine is down, some visitors wait or fail, because it keeps
 _NO_JOBS = "Visitors may wait in vain for work that runs in the background."
 _REFUSED = "Some visitors get an error page (503) that asks them to try again."
 
+REPLACE_FIXED_PRIMARY = (
+    'set LITEFS["PRIMARY"] to the most advanced replica, restart all nodes, and run '
+    "`manage.py litefs_promote --accept-data-loss` there."
+)
 _CATCH_UP = "Run `litefs_deploy restart {node}`. It switches the machine, or names the command that does."
 _CHECK = "Run `manage.py litefs_check` on {node}."
 _DISMISS = "Find the lost rows, then run on {node}: manage.py litefs_status --dismiss"

@@ -200,7 +200,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         urls=urls,
         identity=identity,
         ttl=settings.lease_ttl,
-        directory=settings.data_path / RAFT_DIRECTORY,
+        directory=_prepare_raft_directory(settings),
         data_path=settings.data_path,
         is_bootstrap=is_bootstrap,
         listener=listener.fileno(),
@@ -215,6 +215,16 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     ).write(settings.run_path / LEASE_CONFIG)
     command = (sys.executable, "-P", "-m", "litefs_django._litefs.election", str(settings.run_path / LEASE_CONFIG))
     return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
+
+
+def _prepare_raft_directory(settings: LiteFSSettings) -> Path:
+    """Return the directory for Raft's files. An unlisted node keeps none: it can get another name, or other nodes."""
+    if settings.cluster.is_listed:
+        return settings.data_path / RAFT_DIRECTORY
+    directory = settings.run_path / RAFT_DIRECTORY
+    with suppress(FileNotFoundError):
+        shutil.rmtree(directory)
+    return directory
 
 
 def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_url: str) -> Command:

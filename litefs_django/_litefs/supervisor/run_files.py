@@ -51,7 +51,7 @@ class RunFiles:
         self._error = ""  # of the last `restore`
         self._in_use = {run_path / name: _InUse(create, _inode(run_path / name)) for name, create in in_use.items()}
         self._copies: dict[Path, _Copy] = {}  # each directory before its files
-        for path in (run_path, *run_path.glob("[!.]*"), *run_path.glob("bin/*")):
+        for path in (run_path, *run_path.glob("[!.]*")):
             # A file that vanishes or cannot be read is not the node's own.
             with suppress(FileNotFoundError, PermissionError):
                 self._keep_copy(path)

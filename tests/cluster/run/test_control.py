@@ -64,8 +64,7 @@ def test_status(static_pair: list[Node]) -> None:
         "is_chosen": False,
         "hands_over_in": {},
         "generation": first.node_file.generation(),
-        "lease": None,
-        "synchronous_mode": "False",
+        "synchronous_mode": "True",
         "refuses_writes": False,
         "positions": {},
         "written_at": None,
@@ -84,6 +83,7 @@ def test_status(static_pair: list[Node]) -> None:
         "unplanned_changes": [],
     }
     assert {key: status[key] for key in expected} == expected
+    assert status["lease"]["members"] == ["node1"]
     replica = {"node": "node2", "role": "replica", "application": second.application_process().pid}
     assert (expected | replica | {"generation": second.node_file.generation()}).items() <= second.status().items()
     assert stat.S_IMODE((first.run_path / "control").stat().st_mode) == 0o600

@@ -26,13 +26,13 @@ from tests.support.plain import select, write
 
 @pytest.mark.slow
 def test_litefs_hangs(node: Node) -> None:
-    """It is restarted, also without a lease that could expire. SIGSTOP stands for LiteFS's deadlock, which is rare."""
+    """It is restarted, long before its lease expires. SIGSTOP stands for LiteFS's deadlock, which is rare."""
     node.start_and_wait(application=python(READER))
     suspend(node.litefs_process().pid)
     node.wait_for_line("LiteFS has not responded for")
     node.wait_for_line("LiteFS exited: SIGKILL")
     node.wait_for_line("s: connected", count=2)
-    assert node.is_primary()
+    node.wait_for(node.is_primary, "it is the primary again")
     assert node.stop() == 0
     node.assert_nothing_left()
 
@@ -233,7 +233,7 @@ def test_as_pid_1(node: Node, prefix: list[str]) -> None:
     node.start_and_wait(application=python(ORPHANS + IDLE), prefix=prefix)
     (supervisor,) = psutil.Process(node.pid).children()
     assert f"NSpid:\t{supervisor.pid}\t1\n" in Path(f"/proc/{supervisor.pid}/status").read_text()
-    node.wait_for(lambda: len(supervisor.children()) == 2, "only LiteFS and the application are left")
+    node.wait_for(lambda: len(supervisor.children()) == 3, "only LiteFS, the lease and the application are left")
     node.children()
     supervisor.send_signal(signal.SIGTERM)
     assert node.wait() == 0

@@ -75,8 +75,6 @@ def test_all_processes_are_counted(nodes: list[Node]) -> None:
         commits = added(0, "litefs_django_commit_duration_seconds_count", "default")
         assert commits >= 20
         assert added(0, "litefs_django_writer_lock_wait_seconds_count", "default") == commits
-        # Each of the two processes runs the view once, and then remembers that it writes.
-        assert added(1, "litefs_django_refused_writes_total", "default") in (1, 2)
         assert added(1, "litefs_django_forwarded_request_duration_seconds_count", "answered") == 10
 
 

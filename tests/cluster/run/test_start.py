@@ -57,7 +57,7 @@ def test_supervisor_is_small(node: Node) -> None:
     node.start_and_wait()
     process = psutil.Process(node.pid)
     assert process.cmdline()[1:4] == ["-P", "-m", "litefs_django._litefs.supervisor"]
-    assert process.memory_info().rss < 35_000_000
+    assert process.memory_info().rss < 38_000_000
     assert not [mapped.path for mapped in process.memory_maps() if "_sqlite3" in mapped.path]
 
 

@@ -40,12 +40,12 @@ OTHER_MESSAGES = {
 
 def test_all_settings_are_documented() -> None:
     sections = [config.Node, config.ClusterConfig, config.LiteFSSettings]
-    sections += [config.AlertsConfig, config.ConsulConfig, config.MetricsConfig]
+    sections += [config.AlertsConfig, config.MetricsConfig]
     declarations = [(each.name, each.metadata.get("declaration")) for section in sections for each in fields(section)]
     keys = {declared.key or name.upper() for name, declared in declarations if declared}
     text = (REFERENCE / "settings.md").read_text()
     documented = set(re.findall(r"^(?:#+| *-) `([A-Z_]+)`(?::|$)", text, re.MULTILINE))
-    assert keys - {"LITEFS_YML"} == documented - {"NODES", "CONSUL", "METRICS", "ALERTS"}
+    assert keys - {"LITEFS_YML"} == documented - {"NODES", "METRICS", "ALERTS"}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
