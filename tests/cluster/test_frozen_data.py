@@ -87,3 +87,67 @@ def test_all_data_opens(make_cluster: MakeCluster, tmp_path: Path, archive: Arch
         assert cluster.primary.found("from the spool before taking over")
     cluster.start()
     check_all_data(cluster, archive, facts)
+
+
+@pytest.mark.exhaustive
+def test_a_fixed_primary_keeps_its_role_and_its_data(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """The earlier nodes have used LiteFS's static lease, so they have none of Raft's files."""
+    tuning = {"lease": {"reconnect-delay": "100ms"}}  # as the earlier nodes had it
+    cluster, facts = thaw(make_cluster, frozen.FIXED_PRIMARY, tmp_path, election="static", LITEFS_YML=tuning)
+    primary = cluster.node(facts.primary)
+    for node in cluster.others(primary):
+        node.start()
+    for node in cluster.others(primary):
+        node.wait_for(node.lease_status, "the lease process runs")
+    cluster.start()
+    assert cluster.wait_primary() is primary
+    check_all_data(cluster, frozen.FIXED_PRIMARY, facts)
+
+
+@pytest.mark.exhaustive
+def test_a_replica_that_lags_does_not_become_the_fixed_primary(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster, facts = thaw(make_cluster, frozen.FIXED_PRIMARY, tmp_path, election="static")
+    laggard = cluster.node(facts.laggard)
+    for node in cluster.nodes:
+        node.litefs["PRIMARY"] = laggard.name
+        node.start()
+    laggard.wait_for(lambda: "lacks transactions" in refusal(laggard), "it leaves the lease free")
+    assert not laggard.is_primary()
+
+    for node in cluster.nodes:
+        node.stop()
+        node.litefs["PRIMARY"] = facts.primary
+    cluster.start()
+    check_all_data(cluster, frozen.FIXED_PRIMARY, facts)
+
+
+@pytest.mark.exhaustive
+def test_a_consul_cluster_changes_to_raft(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Both replicas lack writes of the former primary. They start first, and are a majority."""
+    cluster, facts = thaw(make_cluster, frozen.CONSUL, tmp_path)
+    former = cluster.node(facts.primary)
+    replicas = cluster.others(former)
+    for node in replicas:
+        node.start()
+    for node in replicas:
+        node.wait_for_line(f"The first start needs all nodes, or a leader. Waiting for {former.name}.")
+    cluster.start()
+    assert cluster.primary is former
+    check_all_data(cluster, frozen.CONSUL, facts)
+
+
+@pytest.mark.exhaustive
+def test_a_consul_cluster_changes_to_raft_without_its_primary(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """Both replicas start with --bootstrap. The one that lags behind the other does not win."""
+    cluster, facts = thaw(make_cluster, frozen.CONSUL, tmp_path)
+    laggard, successor = cluster.node(facts.laggard), cluster.node(facts.successor)
+    for node in (laggard, successor):
+        node.start("--bootstrap")
+    assert cluster.wait_settled() is successor
+    cluster.wait_equal(*facts.databases)
+    assert stored_data(laggard, "show") == data_of(frozen.UPLOAD)
+
+
+def refusal(node: Node) -> str:
+    """Return why the node does not take the lease."""
+    return node.lease_status().get("refusal") or ""
