@@ -42,7 +42,7 @@ def upgrade_all(cluster: Cluster, under_test: Path) -> None:
 
 @pytest.fixture
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of the last release that is refused. Tests share it, so that Python compiles it once."""
+    """The directory of the earlier release. Tests share it, so that Python compiles it once."""
     directory = tmp_path_factory.getbasetemp() / f"release-{LAST}"
     return directory if directory.exists() else unpack(LAST, directory)
 

@@ -28,7 +28,7 @@ RELEASES = (
     "8120c6c5",  # removes those ids
 )
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES[:6]
-LAST = "5f22fe77"  # the last release whose nodes this code refuses
+LAST = "5f22fe77"  # the release that tests and benchmarks run beside this code
 
 # Some releases need these, and this version does not.
 FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"', "mfusepy~=3.2.0")
