@@ -131,8 +131,16 @@ def test_a_consul_cluster_changes_to_raft(make_cluster: MakeCluster, tmp_path: P
         node.start()
     for node in replicas:
         node.wait_for_line(f"The first start needs all nodes, or a leader. Waiting for {former.name}.")
-    cluster.start()
-    assert cluster.primary is former
+
+    # The former primary's LiteFS is slow to start, so only its lease process can report its data.
+    former.start()
+    (litefs,) = former.wait_for(lambda: former.processes("litefs"), "LiteFS has started")
+    litefs.suspend()
+    cluster.wait_for(lambda: all(former.name in refusal(node) for node in replicas), "both leave the lease free")
+    litefs.resume()
+    for node in cluster.nodes:
+        node.wait_ready()
+    assert cluster.wait_settled() is former
     check_all_data(cluster, frozen.CONSUL, facts)
 
 
