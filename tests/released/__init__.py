@@ -27,7 +27,6 @@ RELEASES = (
     "5f22fe77",  # adds the ids of forwarded requests, and version 2 of the spool
     "8120c6c5",  # removes those ids
 )
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES[:6]
 LAST = "5f22fe77"  # the release that tests and benchmarks run beside this code
 
 # Some releases need these, and this version does not.
@@ -48,7 +47,7 @@ def unpack(release: str, directory: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(_git("archive", release, "litefs_django"))) as archive:
         extract(archive, directory)
     _write_metadata(release, directory)
-    if release == FIRST and not hasattr(os, "memfd_create"):
+    if release == RELEASES[0] and not hasattr(os, "memfd_create"):
         calls = _ROOT / "litefs_django/_litefs/system/system_calls.py"
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(str(calls)))
     return directory
