@@ -49,11 +49,10 @@ def change_to_raft(cluster: Cluster, listed: list[Node]) -> None:
     environment = cluster.nodes[-1].environment
     cluster.nodes[:] = listed
     cluster.election = "raft"
-    for node, port in zip(listed, free_ports(len(listed)), strict=True):
+    for node in listed:
         node.environment = environment
-        node.member["RELAY_PORT"] = port
         node.litefs["LEADER_ELECTION"] = "raft"
-        del node.litefs["PRIMARY"], node.litefs["LITEFS_YML"]
+        del node.litefs["PRIMARY"]
 
 
 @pytest.mark.parametrize("server", ["gunicorn", exhaustive("uvicorn")])
@@ -118,14 +117,13 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     assert [node.tags() for node in listed] == [["post", "get", "raft"]] * 2
 
 
-@pytest.mark.parametrize("is_listed", [True, exhaustive(False)])
-def test_a_lease_without_a_host_name(make_cluster: MakeCluster, is_listed: bool) -> None:
+def test_a_lease_without_a_host_name(make_cluster: MakeCluster) -> None:
     """LiteFS's API then names no primary, whether the replica is connected or not."""
     cluster = make_cluster(2, election="static", server="gunicorn", django={"PAGES": "all"})
-    primary, replica = use_own_litefs(cluster, {} if is_listed else None)
+    primary, replica = use_own_litefs(cluster)
     for node in (primary, replica):
         # With this MAX_LAG, the lag does not show that the replica is disconnected.
-        node.litefs |= (node.listed if is_listed else {}) | {"METRICS": {}, "MAX_LAG": 3600}
+        node.litefs |= {"METRICS": {}, "MAX_LAG": 3600}
         node.litefs["READS"] = ["/admin/*"]  # each node shows its own view of the cluster
     cluster.start()
     admin = Visitor()
@@ -143,7 +141,7 @@ def test_a_lease_without_a_host_name(make_cluster: MakeCluster, is_listed: bool)
     # The primary moves to a port that the replica's litefs.yml does not have.
     primary.stop()
     (port,) = free_ports(1)
-    primary.litefs["HTTP_PORT"] = primary.listed["NODES"]["node1"]["HTTP_PORT"] = port
+    primary.litefs["HTTP_PORT"] = port
     primary.start()
     replica.kill_server()
     replica.start_server()
@@ -157,20 +155,18 @@ def test_a_lease_without_a_host_name(make_cluster: MakeCluster, is_listed: bool)
     assert replica.fetch("GET", "/litefs/readiness?lag=1ms").status == 503
 
 
-@pytest.mark.parametrize(("hostname", "with_replay"), [("web.internal", []), ("node2", ["server-unreachable"])])
-def test_a_host_name_that_differs_from_nodes(make_cluster: MakeCluster, hostname: str, with_replay: list[str]) -> None:
+@pytest.mark.parametrize(("hostname", "expected"), [("web.internal", []), ("node2", ["server-unreachable"])])
+def test_replay_needs_the_name_of_the_primary(make_cluster: MakeCluster, hostname: str, expected: list[str]) -> None:
+    """With a static lease, LiteFS reports the replica's own lease.hostname as the primary's name."""
     cluster = make_cluster(2, election="static")
-    primary, replica = use_own_litefs(cluster)
-    cluster.start(nodes=[primary])
+    _, replica = use_own_litefs(cluster, {"FORWARDING": "replay"})
     replica.yml["lease"]["hostname"] = hostname
+    cluster.start(nodes=[cluster.primary])
     replica.start()
     cluster.wait_for(replica.is_serving, "the replica is in sync")
-    for node in (primary, replica):
-        node.litefs = node.listed
-        (problem,) = cluster_status(node.settings).problems
-        assert problem.message.startswith("node2 replicates, but cannot send requests")
-        assert "lease.hostname" in problem.hint
-        assert problems(node, FORWARDING="replay") == with_replay
+    found = cluster_status(replica.settings).problems
+    assert [problem.id for problem in found] == expected
+    assert all("lease.hostname" in problem.hint for problem in found)
 
 
 @pytest.mark.exhaustive

@@ -21,7 +21,7 @@ def test_names_that_litefs_would_expand(tmp_path: Path) -> None:
 def test_the_api_listens_on_one_address(node: Node) -> None:
     """The node's port is free on the other addresses of this machine."""
     sockets = [each.laddr for each in psutil.Process(node.pid).net_connections() if each.status == psutil.CONN_LISTEN]
-    assert sockets == [("127.0.0.1", node.http_port)]
+    assert sockets == [("127.0.0.1", node.litefs["HTTP_PORT"])]
 
 
 def test_mount_path_with_and_without_litefs(node: Node) -> None:

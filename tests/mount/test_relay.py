@@ -28,11 +28,11 @@ def relays(pair: Cluster) -> Iterator[list[RelayProcess]]:
     """A relay on the `port` of each node. The replica has received a database through both."""
     members = {node.name: f"127.0.0.1:{node.port}" for node in pair.nodes}
     with ExitStack() as stack:
-        relays = [stack.enter_context(RelayProcess(node.name, members, node.http_port)) for node in pair.nodes]
+        relays = [stack.enter_context(RelayProcess(node.name, members, node.http_port)) for node in pair.bare_nodes]
         for relay in relays:
             relay.tell("holder", "node1")
         address, port = relays[1].addresses["node1"]
-        pair.replica.litefs["NODES"] = pair.members | {"node1": {"ADDRESS": address, "HTTP_PORT": port}}
+        pair.bare_nodes[1].yml["lease"]["advertise-url"] = f"http://{address}:{port}"
         pair.start()
         make_file(pair.primary.database(), "first", size=1_000_000)
         assert names_everywhere(pair) == ["first"]

@@ -93,9 +93,8 @@ class Cluster(CleanedUp):
             elif server:
                 node.server, node.member["URL"] = server, node.url
                 node.server_options = list(server_options)
-        for node in self.nodes:
-            if isinstance(node, BareNode):
-                self._use_static_lease(node)
+        for node in self.bare_nodes:
+            self._use_static_lease(node)
 
     def _use_static_lease(self, node: BareNode) -> None:
         """Replace the settings for litefs_run by those of a site that has its own litefs.yml."""
@@ -204,6 +203,10 @@ class Cluster(CleanedUp):
     def others(self, *nodes: Node) -> list[Node]:
         """Return the other nodes with data."""
         return [node for node in self.nodes if node not in nodes and not node.is_witness]
+
+    @property
+    def bare_nodes(self) -> list[BareNode]:
+        return [node for node in self.nodes if isinstance(node, BareNode)]
 
     @property
     def answering(self) -> list[Node]:

@@ -8,7 +8,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from io import StringIO
 from typing import Any
+
+from django.core.management import call_command
+from django.test import override_settings
 
 from tests.support.node import Node
 from tests.support.verdicts import check_duration
@@ -137,3 +141,26 @@ def level(found: Findings, subject: str) -> str:
 
 def errors_in(found: Findings) -> list[str]:
     return [finding["message"] for finding in found if finding["level"] == "error"]
+
+
+def status(node: Node, *arguments: str, **litefs: Any) -> tuple[int, str]:
+    """Return the exit code and output of litefs_status on that node. It runs in this process."""
+    stdout = StringIO()
+    with override_settings(LITEFS={**node.litefs, **litefs}):
+        try:
+            call_command("litefs_status", *arguments, stdout=stdout)
+        except SystemExit as end:
+            return int(str(end.code)), stdout.getvalue()
+    return 0, stdout.getvalue()
+
+
+def status_json(node: Node, **litefs: Any) -> dict[str, Any]:
+    code, printed = status(node, "--format", "json", **litefs)
+    found: dict[str, Any] = json.loads(printed)
+    assert code == (0 if found["healthy"] else 1)
+    assert found["healthy"] is not bool(found["reasons"])
+    return found
+
+
+def reasons(node: Node, **litefs: Any) -> list[str]:
+    return list(status_json(node, **litefs)["reasons"])

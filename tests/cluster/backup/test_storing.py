@@ -45,7 +45,7 @@ def node(start_cluster: MakeCluster) -> Node:
 def backup_of(node: Node, store: BackupStore) -> tuple[DatabaseBackup, Maintenance]:
     """Return the backup after this node has taken it over."""
     ltx = node.data / "dbs" / DATABASE / "ltx"
-    take = partial(take_snapshot, f"http://127.0.0.1:{node.http_port}", DATABASE, ltx, node.data)
+    take = partial(take_snapshot, node.litefs_url, DATABASE, ltx, node.data)
     record = NodeRecord(node.data, DATABASE, store.url)
     backup = Successor(store, ltx, ClusterMemory(name=node.name, place=""), record).take_over(time.time())
     return backup, Maintenance(backup, 86400, take)

@@ -169,7 +169,7 @@ def test_a_backend_that_extends_this_one(pair: Cluster, tmp_path: Path) -> None:
     primary, replica = pair.nodes
     succeed(primary, "litefs_migrate")
     succeed(replica, "litefs_migrate")
-    assert "Run this command with the settings of the primary" in fail_with_traceback(replica, *CREATE)
+    assert "Run this command on the primary, 'node1'" in fail_with_traceback(replica, *CREATE)
     succeed(primary, *CREATE)
     pair.wait_equal()
     succeed(replica, "litefs_export", "default", tmp_path / "copy")

@@ -465,12 +465,12 @@ def test_a_connection_without_a_mount_fails(node: Node, connection: DatabaseWrap
     ):
         make()
         before = sorted(os.listdir(node.mount))
-        with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*litefs_run"):
+        with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*start your LiteFS"):
             connection.ensure_connection()
         assert sorted(os.listdir(node.mount)) == before
     (node.mount / DATABASE).unlink()
     node.mount.rmdir()  # as before the first start
-    with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*litefs_run"):
+    with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*start your LiteFS"):
         connection.ensure_connection()
 
 
@@ -596,7 +596,7 @@ def test_another_user_may_not_enter_the_mount(open_directory: Path) -> None:
         node = cluster.primary
         message = run_python(node, NOBODY_IS_REFUSED)
         assert f"User {NOBODY} has no access to {node.mount}" in message
-        assert 'LITEFS["ALLOW_OTHER"]' in message
+        assert "fuse.allow-other" in message
         # Without waiting, since this does not change by itself.
         messages = run_python(node, NOBODY_RUNS_COMMANDS).splitlines()
         assert len(messages) == 3

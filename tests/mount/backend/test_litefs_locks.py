@@ -41,7 +41,7 @@ sys.stdin.read()
 
 @contextmanager
 def request(node: Node, path: str) -> Iterator[HTTPResponse]:
-    with closing(HTTPConnection("127.0.0.1", node.http_port, timeout=30)) as litefs:
+    with closing(HTTPConnection("127.0.0.1", node.litefs["HTTP_PORT"], timeout=30)) as litefs:
         litefs.request("GET", path)
         with litefs.getresponse() as response:
             yield response

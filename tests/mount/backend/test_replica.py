@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from django.db import NotSupportedError, OperationalError, transaction
 
+from litefs_django._litefs.config.settings import Node as Member
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.exceptions import NotPrimaryError
 from tests.mount.backend.writes import WRITES
@@ -39,7 +40,7 @@ def test_a_write_is_refused(shared_pair: Cluster, django_connection: DjangoConne
             WRITES[kind](connection)
         assert caught.value.alias == connection.alias
         assert caught.value.node == node.settings.cluster.this_node
-        assert caught.value.primary == shared_pair.primary.settings.cluster.this_node
+        assert caught.value.primary == Member(name="node1", address="node1")
         assert not connection.in_atomic_block
         assert not raw(connection).in_transaction
         assert authors(connection).count() == books(connection).count() == AUTHORS
@@ -158,7 +159,7 @@ def test_a_database_that_is_not_replicated_yet(shared_pair: Cluster, django_conn
     assert not [node for node in shared_pair.nodes if node.database("absent.sqlite3").exists()]
 
 
-def test_the_error_names_a_fixed_primary_that_is_down(pair: Cluster, django_connection: DjangoConnections) -> None:
+def test_the_error_names_no_primary_that_is_down(pair: Cluster, django_connection: DjangoConnections) -> None:
     make_library(django_connection(pair.primary))
     pair.wait_equal()
     primary, replica = pair.nodes
@@ -166,6 +167,6 @@ def test_the_error_names_a_fixed_primary_that_is_down(pair: Cluster, django_conn
     connection.ensure_connection()
     primary.kill()
     replica.wait_for(lambda: replica.detector.primary_name() is None, "the primary is named no more")
-    with pytest.raises(NotPrimaryError, match=r"The primary is 'node1', which does not answer\.") as caught:
+    with pytest.raises(NotPrimaryError, match=r"No primary is known\.") as caught:
         authors(connection).create(name="new")
-    assert caught.value.primary == primary.settings.cluster.this_node
+    assert caught.value.primary is None

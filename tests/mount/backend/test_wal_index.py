@@ -136,4 +136,4 @@ print("written")
 @pytest.mark.parametrize("sql", ["", "CREATE TABLE between_them (x)"], ids=["empty log", "used log"])
 def test_a_file_that_litefs_has_cut(node: Node, sql: str) -> None:
     """A writer that has mapped more of it would die of SIGBUS."""
-    assert run_python(node, LARGE_WRITES.format(port=node.http_port, sql=sql), timeout=100) == "written\n"
+    assert run_python(node, LARGE_WRITES.format(port=node.litefs["HTTP_PORT"], sql=sql), timeout=100) == "written\n"

@@ -297,7 +297,7 @@ def test_on_a_replica(filled: Cluster, plain: Path) -> None:
     replica = filled.nodes[1]
     error = fail(replica, "litefs_import", "default", plain, "--noinput")
     assert error == (
-        "CommandError: 'node2' is not the primary. The primary is 'node1' (127.0.0.1). "
+        "CommandError: 'node2' is not the primary. The primary is 'node1' (node1). "
         "Copy FILE there and run litefs_import on it. Nothing was imported.\n"
     )
     assert not (replica.data / "replaced").exists()

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.commands import Running, fail, run, start, succeed
-from tests.support.machine import wait_until
+from tests.support.commands import Running, fail, start, succeed
 from tests.support.migrations import AFTER_COMMIT, BROKEN, NOT_ATOMIC, REPEATABLE, SLOW, project
 from tests.support.node import Node
 from tests.support.plain import select, tables, write
 
 MISSING = "database 'default' (db.sqlite3) does not exist on this node yet."
 MIGRATE_PRIMARY = "Migrate the primary (node1) with this release."
+DONE = "Database 'default' has all migrations on this node."
 
 
 @pytest.mark.slow
@@ -31,16 +31,16 @@ def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
         line = waiting.next_line("auth")
         assert line.startswith("Waiting: database 'default' (db.sqlite3) lacks auth.0001_initial and ")
         assert line.endswith(f" more. {MIGRATE_PRIMARY}")
-        assert succeed(primary, "litefs_migrate").splitlines()[-1] == "Database 'default' has all migrations."
+        assert succeed(primary, "litefs_migrate").splitlines()[-1] == DONE
         code, said = waiting.end()
         assert code == 0
-        assert said.splitlines()[-1] == "Database 'default' has all migrations."
+        assert said.splitlines()[-1] == DONE
     assert "auth_user" in tables(replica)
     # Once more, with nothing to do but to drop a table of earlier releases.
     write(primary, "CREATE TABLE litefs_requests (id)")
     assert "No migrations to apply." in succeed(primary, "litefs_migrate")
     assert "litefs_requests" not in tables(primary)
-    assert succeed(other, "litefs_migrate") == "Database 'default' has all migrations.\n"
+    assert succeed(other, "litefs_migrate") == f"{DONE}\n"
     assert succeed(other, "litefs_migrate", "-v", "0") == ""
 
 
@@ -76,58 +76,13 @@ def test_a_replica_waits_for_hours(bare_cluster: Cluster) -> None:
         succeed(primary, "litefs_migrate")
         code, said = waiting.end()
         assert code == 0
-        assert said.splitlines()[-1] == "Database 'default' has all migrations."
+        assert said.splitlines()[-1] == DONE
 
 
 @pytest.mark.parametrize("seconds", ["-1", "nan"])
 def test_invalid_timeouts(node: Node, seconds: str) -> None:
     error = fail(node, "litefs_migrate", f"--timeout={seconds}")
     assert error == f"CommandError: --timeout {seconds}: give 0 or more seconds.\n"
-
-
-def checked(node: Node) -> tuple[int, list[str]]:
-    """Return the exit code and the lines of `litefs_migrate --check`."""
-    code, output, errors = run(node, "litefs_migrate", "--check")
-    return code, [*output.splitlines(), *errors.splitlines()]
-
-
-@pytest.mark.exhaustive
-def test_checking(bare_cluster: Cluster) -> None:
-    primary, replica, third = bare_cluster.nodes
-    nothing = [f"{node}: db.sqlite3 lacks migrations, as on this node." for node in ("node1", "node2", "node3")]
-    assert checked(primary) == (1, [f"node1: {MISSING} Run litefs_migrate.", nothing[1], nothing[2]])
-    assert checked(replica) == (1, [f"node2: {MISSING} {MIGRATE_PRIMARY}", nothing[0], nothing[2]])
-    assert [node.database().exists() for node in bare_cluster.nodes] == [False] * 3
-    succeed(primary, "migrate", "contenttypes")
-    code, (line, *others) = checked(primary)
-    assert code == 1
-    assert line.startswith("node1: database 'default' (db.sqlite3) lacks auth.0001_initial and ")
-    assert others == nothing[1:]
-    # A node that is ahead of this one may have them.
-    with closing(sqlite3.connect(third.database(), isolation_level=None)) as reader:
-        bare_cluster.wait_equal()
-        reader.execute("BEGIN")
-        reader.execute("SELECT * FROM django_migrations").fetchall()
-        write(primary, "CREATE TABLE sooner (x)")
-        wait_until(lambda: replica.position() == primary.position(), "the second node has it")
-        assert [line.split(":")[0] for line in checked(third)[1]] == ["node3"]
-    bare_cluster.wait_equal()
-    succeed(primary, "litefs_migrate")
-    bare_cluster.wait_equal()
-    assert [checked(node) for node in bare_cluster.nodes] == [(0, ["All nodes have all migrations."])] * 3
-    # A reader keeps the third node behind.
-    with closing(sqlite3.connect(third.database(), isolation_level=None)) as reader:
-        reader.execute("BEGIN")
-        reader.execute("SELECT * FROM django_migrations").fetchall()
-        write(primary, "CREATE TABLE later (x)")
-        wait_until(lambda: replica.position() == primary.position(), "the second node has it")
-        assert checked(primary) == checked(replica) == (1, ["node3: db.sqlite3 is behind this node."])
-    bare_cluster.wait_equal()
-    # A node that is down is not checked.
-    third.kill()
-    code, lines = checked(replica)
-    assert (code, lines[0]) == (0, "All nodes have all migrations (node3 not checked).")
-    assert lines[1].startswith("node3 was not checked: http://127.0.0.1:")
 
 
 @pytest.mark.exhaustive

@@ -18,7 +18,7 @@ def test_only_the_primary_runs_the_command(start_cluster: MakeCluster) -> None:
     primary, replica = start_cluster(2, bare=True, tables=True).nodes
     assert run(replica, *CREATE) == (0, "", "")
     assert fail_with_traceback(replica, *CREATE[1:]) == (
-        "Node 'node2' is a replica and cannot write. Run this command with the settings of the primary, 'node1': "
+        "Node 'node2' is a replica and cannot write. Run this command on the primary, 'node1' (node1): "
         "python -m django createsuperuser --noinput --username=bob --email=bob@example.com"
     )
     succeed(replica, "check")

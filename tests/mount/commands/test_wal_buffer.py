@@ -59,7 +59,7 @@ def import_file(node: Node, moment: str = "", action: str = "None", before: str 
 
 
 def count_wal_writes(node: Node) -> int:
-    with urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
+    with urlopen(f"{node.litefs_url}/metrics") as response:
         (count,) = re.findall(r"^litefs_db_wal_write_count\S* (\d+)$", response.read().decode(), re.MULTILINE)
     return int(count)
 

@@ -47,12 +47,15 @@ def test_requests_on_all_nodes_wait_for_litefs(site: Cluster) -> None:
 
 
 def test_get_on_node_without_litefs(site: Cluster) -> None:
+    """Only LiteFS knows the primary, so the request waits for it."""
     replica = site.replica
     replica.kill()
-    assert ran_on(replica.fetch("GET", "/authors/")) == site.primary.name
-    assert replica.fetch("GET", "/told/%0aLOG%20forged/?name=x&write=1").status == 200
+    with ThreadPoolExecutor() as threads:
+        reply = threads.submit(replica.fetch, "GET", "/told/%0aLOG%20forged/?name=x&write=1")
+        assert not wait([reply], timeout=0.5).done
+        site.start()
+    assert ran_on(reply.result()) == site.primary.name
     assert not any(line.startswith("LOG forged") for line in replica.logged())
-    site.start()
     site.wait_equal()
     assert ran_on(replica.fetch("GET", "/authors/")) == replica.name
 

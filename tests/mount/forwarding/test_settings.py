@@ -1,4 +1,4 @@
-"""With a fixed primary, only forwarding needs SECRET."""
+"""The settings that a server needs. On a site's own LiteFS, only forwarding needs SECRET."""
 
 from __future__ import annotations
 
@@ -10,12 +10,20 @@ from tests.support.visitor import Visitor
 
 
 @uvicorn_is_slow
-@pytest.mark.parametrize("key", ["SECRET", "URL"])
-def test_missing_setting(make_cluster: MakeCluster, server: str, key: str) -> None:
-    primary, node = make_cluster(2, bare=True, server=server).nodes
-    del (node.litefs if key == "SECRET" else primary.member)[key]
+def test_missing_secret(make_cluster: MakeCluster, server: str) -> None:
+    _, node = make_cluster(2, bare=True, server=server).nodes
+    del node.litefs["SECRET"]
     node.start_server()
-    node.wait_for(lambda: node.found(f'["{key}"]: is missing'), "the server reports the setting")
+    node.wait_for(lambda: node.found('["SECRET"]: is missing'), "the server reports the setting")
+    assert node.found("ImproperlyConfigured")
+
+
+@uvicorn_is_slow
+def test_missing_url_of_a_listed_node(make_cluster: MakeCluster, server: str) -> None:
+    primary, node = make_cluster(2, server=server).nodes
+    del primary.member["URL"]
+    node.start_server()
+    node.wait_for(lambda: node.found('["URL"]: is missing'), "the server reports the setting")
     assert node.found("ImproperlyConfigured")
 
 
@@ -25,7 +33,6 @@ def test_missing_setting(make_cluster: MakeCluster, server: str, key: str) -> No
 def test_other_modes_need_no_secret(make_cluster: MakeCluster, server: str, mode: str, status: int) -> None:
     site = make_cluster(2, bare=True, server=server, FORWARDING=mode, FORWARDING_TIMEOUT=0.2)
     for node in site.nodes:
-        node.member["PUBLIC_URL"] = node.url
         del node.litefs["SECRET"]
     site.start()
     assert Visitor().tag(site.replica).status == status

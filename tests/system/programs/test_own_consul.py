@@ -10,6 +10,7 @@ from django.db import OperationalError
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.status import cluster_status
+from tests.support.bare_node import BareNode
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.endpoint import Endpoint
@@ -50,16 +51,16 @@ def test_machines_come_and_go(make_cluster: MakeCluster, count: int, server: str
     assert (status["healthy"], status["nodes"][1]["name"]) == (True, cluster.primary.name)
 
 
-def test_the_machine_name_differs_from_nodes(make_cluster: MakeCluster) -> None:
+def test_a_lease_without_a_host_name(make_cluster: MakeCluster) -> None:
     """Without lease.hostname, LiteFS uses the name of the machine."""
     cluster = make_cluster(2, election="consul")
-    primary, replica = use_own_litefs(cluster)
+    primary, replica = use_own_litefs(cluster, {})
     del primary.yml["lease"]["hostname"]
     cluster.start(nodes=[primary])
     replica.start()
     cluster.wait_for(replica.is_serving, "the replica is in sync")
     for keys, expected in (({}, ["server-unreachable"]), ({"FORWARDING": "replay"}, [])):
-        settings = parse_settings(replica.listed | keys, {"default": "db.sqlite3"})
+        settings = parse_settings(replica.litefs | keys, {"default": "db.sqlite3"})
         assert [problem.id for problem in cluster_status(settings).problems] == expected
 
 
@@ -68,7 +69,7 @@ def execute(node: Node, sql: str) -> list[object]:
         return connection.execute(sql).fetchall()
 
 
-def promote(cluster: Cluster, node: Node) -> None:
+def promote(cluster: Cluster, node: BareNode) -> None:
     api = Endpoint()
     api.name, api.port = node.name, node.http_port
     assert api.fetch("POST", "/promote").status == 200
