@@ -134,7 +134,8 @@ def test_a_single_node_needs_no_setting_and_grows_to_three(make_cluster: MakeClu
     names = []
     for host in ("before", "after"):
         first.litefs = {key: listed[key] for key in ("BINARY", "MOUNT_PATH", "DATA_PATH", "RUN_PATH")} | {"NODE": host}
-        first.start_and_wait("--migrate")
+        first.start_and_wait()
+        first.succeed("migrate", "--run-syncdb")
         names.append(Visitor().write(first).name)
         assert "Healthy." in first.succeed("litefs_status")
         first.succeed("litefs_check")

@@ -97,7 +97,9 @@ def continuous_requests(*asking: Callable[[], str]) -> Iterator[list[list[str]]]
 def test_no_request_fails(make_cluster: MakeCluster, tmp_path: Path) -> None:
     old, new = make_release(tmp_path / "old", is_new=False), make_release(tmp_path / "new", is_new=True)
     django = {"INSTALLED_APPS": ["litefs_django", "notes"], "ROOT_URLCONF": "page", "DATABASE": {"CONN_MAX_AGE": None}}
-    cluster = make_cluster(server="gunicorn", server_options=["--threads=1"], django=django, LEASE_TTL=LONG_LEASE)
+    cluster = make_cluster(
+        server="gunicorn", server_options=["--threads=1"], django=django, LEASE_TTL=LONG_LEASE, READS=["*"]
+    )
     for node in cluster.nodes:
         node.install(old)
     cluster.start("--migrate")
