@@ -16,7 +16,7 @@ class Node:
     name: str = ""
     answers: bool = False
     role: str | None = None
-    candidate: bool = False  # True if it may become the primary
+    candidate: bool | None = None  # True if it may become the primary; None if it does not answer
     in_sync: bool | None = None  # None if it is unknown
     lag: float | None = None  # None if the replica is not connected
     positions: Mapping[str, str] | None = None  # by database

@@ -283,3 +283,12 @@ def test_a_status_that_is_no_object(monkeypatch: pytest.MonkeyPatch) -> None:
     machine.facts = Facts(current="new")
     monkeypatch.setattr(machine, "call", lambda *words, may_fail: "42")
     assert machine.read_status().problems[0].message == "litefs_status fails on web1."
+
+
+def test_the_status_of_a_node_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine("web1", "root@web1.test", is_witness=False)
+    machine.facts = Facts(current="new")
+    node = '{"name": "web1", "answers": false, "role": null, "candidate": null, "lag": null, "in_sync": null}'
+    monkeypatch.setattr(machine, "call", lambda *words, may_fail: f'{{"nodes": [{node}], "lease": null}}')
+    (found,) = machine.read_status().nodes
+    assert (found.name, found.candidate) == ("web1", None)
