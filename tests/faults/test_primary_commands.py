@@ -98,7 +98,7 @@ def test_restart_delay_of_a_command_grows(make_cluster: MakeCluster) -> None:
 @pytest.mark.exhaustive
 def test_command_stops_while_litefs_hangs(make_cluster: MakeCluster) -> None:
     """Another node could be the primary meanwhile."""
-    (node,) = make_cluster(1, election="static").nodes
+    (node,) = make_cluster(1, LEASE_TTL=30).nodes
     node.start_and_wait("--on-primary", shlex.join(python(IDLE)))
     node.wait_for_line("primary-1 | application runs")
     litefs = node.litefs_process()

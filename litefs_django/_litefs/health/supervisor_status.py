@@ -34,7 +34,7 @@ class UnplannedChange:
 class SupervisorStatus:
     """A supervisor's answer to `status`. Other versions read the fields as JSON.
 
-    A default stands for a field that is omitted: by a witness, or by a node that is too old.
+    A default stands for a field that a witness omits.
     """
 
     node: str = ""
