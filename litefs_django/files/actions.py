@@ -7,7 +7,6 @@ import hashlib
 import os
 import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from functools import partial
@@ -28,7 +27,7 @@ from litefs_django.checks.setups import is_shared, uploads_directory
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import read_only_copies, thumbnails
+from litefs_django.files import thumbnails
 from litefs_django.files.added_databases import find_added, temporary_alias
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
@@ -65,11 +64,11 @@ class Actions:
         """Print the files that no row refers to, except those that match a pattern in `keep`."""
         keep = [*keep, *thumbnails.patterns()]
         names = _used_names(is_confirmed=delete)
+        used = {_normalized(name) for name in names if name}
         if self._shared is None:
             with confirmed_reads([router.db_for_write(MediaFile)] if delete else []):
-                self._list(_unused_in_database(_as_stored(names), keep), delete=delete)
+                self._list(_unused_in_database(names | used, keep), delete=delete)
         else:
-            used = {_normalized(name) for name in names if name}
             self._list(_unused_on_disk(self._shared, used, keep), delete=delete)
 
     def _list(self, files: UnusedFiles, *, delete: bool) -> None:
@@ -135,7 +134,7 @@ def _unused_in_database(used: set[str], keep: Sequence[str]) -> UnusedFiles:
         if file.name and _is_needed(file.name, used, keep):
             continue
         if file.name and isinstance(default_storage, DatabaseStorage):
-            yield file.name, partial(default_storage.delete, file.name)  # a deployed site's storage marks the name
+            yield file.name, partial(default_storage.delete, file.name)  # a subclass may do more
         else:
             yield str(file), file.delete
 
@@ -201,17 +200,6 @@ def _file_columns() -> list[tuple[type[Model], str]]:
     # easy-thumbnails lists its files in an ordinary column.
     columns += [(model, "name") for model in apps.get_models() if model._meta.label == "easy_thumbnails.Thumbnail"]
     return columns
-
-
-def _as_stored(names: set[str]) -> set[str]:
-    """Return each stored name that DeployedStorage may open for these names in rows."""
-    used = set()
-    for name in filter(None, names):
-        used |= {name, _normalized(name)}  # format 5 and older store a name like "a//b" as it is
-        if os.path.isabs(name) and read_only_copies.is_copy(name):
-            with suppress(SuspiciousFileOperation):  # such a path opens no upload
-                used.add(read_only_copies.name_of(name) or name)
-    return used
 
 
 def _normalized(name: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 
 from django.apps import AppConfig
-from django.conf import settings
 from django.core.signals import request_started
 
 
@@ -16,14 +15,11 @@ class FilesConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        from litefs_django.checks.setups import uploads_directory
         from litefs_django.files import checks  # noqa: F401  # importing it registers the check
 
         if sys.platform == "win32":  # it has no deployed sites
             return
-        from litefs_django.files import copy_sweeper, django_patches, used_names
+        from litefs_django.files import django_patches, used_names
 
         django_patches.apply()
         request_started.connect(used_names.expect_no_replacement)
-        if hasattr(settings, "SITE_URLCONF") and uploads_directory() is None:
-            request_started.connect(copy_sweeper.start)  # a process that has ended may have left copies

@@ -47,7 +47,7 @@ class SignedStorage(Storage):
     def _stored_name(self, given: str | os.PathLike[str]) -> str:
         """Return the name for each spelling that a disk accepts, such as a path. "." is the root."""
         root = os.path.abspath(settings.MEDIA_ROOT or "")
-        name = os.path.relpath(safe_join(root, as_text(given)), root)
+        name = os.path.relpath(safe_join(root, _as_text(given)), root)
         if f"{name}/".startswith(DELETED):
             raise SuspiciousFileOperation(f"{given!r} is in {DELETED}, where the storage records deleted names.")
         return name
@@ -87,7 +87,7 @@ class SignedStorage(Storage):
         validate_file_name(name, allow_relative_path=True)
         name = self._stored_name(posixpath.normpath(name.replace("\\", "/")))
         is_named_by_visitor = isinstance(content, UploadedFile) and content.name == posixpath.basename(name)
-        if is_named_by_visitor and self._may_be_known(name):
+        if is_named_by_visitor and self.is_marked(name):
             name = self._with_suffix(name)
         try:
             return super().save(name, content, max_length)
@@ -105,10 +105,6 @@ class SignedStorage(Storage):
         # The new name is just as long, so Django cuts it, and adds a random suffix.
         return super().get_available_name(str(path.with_stem(path.stem.replace(".", "_"))), max_length)
 
-    def _may_be_known(self, name: str) -> bool:
-        """Return True if someone may have a signature for this name, also after the new file is gone."""
-        return self.is_marked(name)
-
     def _is_retired(self, name: str) -> bool:
         """Return True if a deleted file has had this name, unless the site depends on using it again."""
         if not needs_signature(name) or not self.is_marked(name) or self._is_replacement(name):
@@ -121,7 +117,7 @@ class SignedStorage(Storage):
         return str(path.with_name(self.get_alternative_name(path.name.removesuffix(suffixes), suffixes)))
 
 
-def as_text(name: str | os.PathLike[str]) -> str:
+def _as_text(name: str | os.PathLike[str]) -> str:
     return os.fspath(name) if isinstance(name, os.PathLike) else str(name)
 
 

@@ -67,8 +67,8 @@ class DatabaseStorage(Storage):
         if uploads_directory() is not None and not isinstance(default_storage, DatabaseStorage):
             # The check E127 finds only fields and STORAGES, and not a storage that other code creates.
             raise ImproperlyConfigured(
-                f"DatabaseStorage cannot save {name!r}: the next deploy would move it into the shared MEDIA_ROOT. Use "
-                'the default storage, or write uploads="database" in litefs_settings.py.'
+                f"DatabaseStorage cannot save {name!r}: a restore would move it into the shared MEDIA_ROOT. Use "
+                "the default storage."
             )
         database = router.db_for_write(MediaFile)
         # Other writers wait during a transaction, so each chunk of a large file has its own. A stream has no size.
@@ -83,15 +83,11 @@ class DatabaseStorage(Storage):
                 file.name = name
                 try:
                     with transaction.atomic(database):
-                        self._publish(file)
+                        file.save(update_fields=["name", "size"])
                     return name
                 except IntegrityError:
                     # Another request has used the name since get_available_name().
                     name = self.get_available_name(name)
-
-    def _publish(self, file: MediaFile) -> None:
-        """Save the name of a complete file. Raise IntegrityError if it is taken."""
-        file.save(update_fields=["name", "size"])
 
     def delete(self, name: str) -> None:
         if not name:

@@ -39,12 +39,6 @@ def _read_settings_again() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _no_sweeper(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its thread would outlast the test, and use the databases of later ones."""
-    monkeypatch.setattr("litefs_django.files.copy_sweeper._start_in", lambda process: None)
-
-
-@pytest.fixture(autouse=True)
 def _hide_older_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """W016 would take the threads of the test runner and of other tests for the site's."""
     older, job_of = set(threading.enumerate()), jobs.job_of

@@ -68,37 +68,23 @@ def test_a_url_opens_one_file(site: Node) -> None:
 @pytest.mark.exhaustive
 def test_the_move_can_be_repeated_and_keeps_each_url(site: Node) -> None:
     code = """
-        from unittest import TestCase
         from unittest.mock import patch
-        from litefs_django.deploy.errors import DeployError
-        from litefs_django.deploy.on_machine import moved_uploads
-        from litefs_django.files.deployed_storage import DeployedStorage
+        from litefs_django.db.handed_out.upload_names import marker
+        from litefs_django.deploy.on_machine.moved_uploads import check_uploads, move_uploads
+        from litefs_django.files.models import MediaFile
+        from litefs_django.files.storage import DatabaseStorage
 
         # The old release does not share MEDIA_ROOT.
         patch("litefs_django.files.storage.uploads_directory", return_value=None).start()
-        old = DeployedStorage()
-        names = ("a/kept", "a/replaced", "a/deleted early", "a/deleted late")
-        urls = [old.url(old.save(name, ContentFile(name.encode()))) for name in names]
-        old.delete("a/deleted early")
-        assert [moved_uploads.copy_uploads(is_in_use=True) for _ in range(2)] == [3, 0]
-        old.delete("a/deleted late")
-        old.delete("a/replaced")
-        old.save("a/replaced", ContentFile(b"new"))
-        assert moved_uploads.copy_uploads(is_in_use=True) == 1
+        DatabaseStorage().save("a/kept", ContentFile(b"kept"))
+        MediaFile.objects.create(name=marker("a/deleted"))
+        assert [move_uploads() for _ in range(2)] == [1, 0]
+        assert check_uploads() is None
+        assert [download(storage.url(name)) for name in ("a/kept", "a/deleted")] == [b"kept", 404]
+        assert storage.save("a/deleted", ContentFile(b"of another")) != "a/deleted"
 
-        with open(storage.path("a/kept"), "ab") as file:
-            file.write(b" and changed")
-        assert [moved_uploads.delete_uploads() for _ in range(2)] == [2, 0]
-        assert moved_uploads.size_of_uploads() is None
-        assert list(map(download, urls)) == [b"a/kept and changed", b"new", 404, 404]
-        for name in names[2:]:
-            assert storage.save(name, ContentFile(b"of another")) != name
-
-        old.save("a/kept", ContentFile(b"after a rollback, or from a backup"))
-        with TestCase().assertRaisesRegex(DeployError, "'a/kept': the shared directory has another file"):
-            moved_uploads.copy_uploads(is_in_use=True)
-        assert download(urls[0]) == b"a/kept and changed"
-        assert moved_uploads.copy_uploads(is_in_use=False, is_restored=True) == 1
-        assert download(urls[0]) == b"after a rollback, or from a backup"
+        DatabaseStorage().save("a/kept", ContentFile(b"from a backup"))
+        assert move_uploads() == 1
+        assert download(storage.url("a/kept")) == b"from a backup"
     """
     run(site, code)

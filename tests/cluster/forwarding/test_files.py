@@ -7,12 +7,10 @@ import socket
 import subprocess
 import sys
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.fixtures import Serve
 from tests.support.pages import add_author
 
 pytestmark = pytest.mark.slow
@@ -67,20 +65,3 @@ def test_only_replicas_read_the_copy_in_data_path(site: Cluster) -> None:
     command = [sys.executable, "-c", READ, name]
     found = [subprocess.check_output(command, env=node.variables()) for node in (site.primary, site.replica)]
     assert found == [b"None\n", b"content\n"]
-
-
-@pytest.mark.exhaustive
-def test_a_replica_removes_its_copy_of_a_deleted_upload(
-    cluster: Cluster, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The command that has made the copy has ended, and the server gets no further request."""
-    storage = "from litefs_django.files.deployed_storage import DeployedStorage; storage = DeployedStorage(); "
-    shell = ("shell", "--verbosity=0", "--command")
-    monkeypatch.setitem(cluster.replica.environment, "TMPDIR", str(tmp_path))
-    serve("gunicorn", django={"SITE_URLCONF": "tests.support.project.urls"})
-    name = cluster.primary.fetch("POST", "/store/", b"private").json["url"].removeprefix("/media/")
-    cluster.wait_equal()
-    copy = Path(cluster.replica.succeed(*shell, f"{storage}print(storage.path({name!r}))").strip())
-    assert copy.read_bytes() == b"private"
-    cluster.primary.succeed(*shell, f"{storage}storage.delete({name!r})")
-    cluster.wait_for(lambda: not copy.exists(), "the copy is removed")

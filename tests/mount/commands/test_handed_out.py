@@ -23,10 +23,11 @@ from django.core.management import call_command
 from django.db import connection, migrations, models
 from django.db.migrations.state import ProjectState
 from litefs_django.db.handed_out.schema_changes import remember_dropped
-from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.commands import litefs_import
 
-storage = DeployedStorage()
+storage = DatabaseStorage()
 
 def manage(*arguments):
     call_command(*arguments, "--noinput", verbosity=0)
@@ -58,8 +59,7 @@ def upload(name):
     return storage.save(name, ContentFile(b"content"))
 
 def is_used(name):
-    storage.exists("other")  # directly after delete(), the name may be replaced
-    return not storage.is_name_available(name)
+    return storage.exists(marker(name))
 """
 
 IDS = """
@@ -157,7 +157,7 @@ manage("migrate", "litefs_files")
 upload("a/kept")
 export("early")
 upload("a/undone")
-storage.delete(upload("a/deleted"))
+upload(marker("a/deleted"))
 export("late")
 
 go_to("early")

@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 
-from litefs_django.deploy.commands.arguments import normalize_options
 from litefs_django.management.commands import litefs_deploy
 from tests.benchmarks.postgresql import postgresql
 from tests.support.cluster import Cluster
@@ -274,5 +273,5 @@ def test_deploy_commands_parse() -> None:
     parser = litefs_deploy.Command().create_parser("manage.py", "litefs_deploy")
     lines = [line for line in PAGE.splitlines() if line.startswith("python manage.py litefs_deploy")]
     parsed = [parser.parse_args(shlex.split(line, comments=True)[3:]) for line in lines]
-    actions = [normalize_options(vars(options))["subcommand"] for options in parsed]
+    actions = [options.subcommand for options in parsed]
     assert actions == ["stop", "stop", "status", "download", "secret-key"]

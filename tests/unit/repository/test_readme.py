@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from litefs_django.deploy.commands.arguments import normalize_options
 from litefs_django.management.commands import litefs_deploy
 from tests.support.machine import ROOT, SECRET
 from tests.support.markdown import code_blocks
@@ -51,5 +50,5 @@ def test_deploy_commands_parse(page: str, actions: list[str]) -> None:
     parser = litefs_deploy.Command().create_parser("manage.py", "litefs_deploy")
     lines = [it for it in (ROOT / page).read_text().splitlines() if it.startswith("python manage.py litefs_deploy")]
     parsed = [parser.parse_args(shlex.split(line, comments=True)[3:]) for line in lines]
-    assert [normalize_options(vars(options))["subcommand"] for options in parsed] == actions
+    assert [options.subcommand for options in parsed] == actions
     assert (parsed[0].domain, len(parsed[0].machines)) == ("www.example.com", 3)

@@ -23,7 +23,6 @@ def test_the_package_does_not_ask_pathlib() -> None:
     users = {file.name for file in package.rglob("*.py") if re.search(r"(?<!Path)\.exists\(\)", file.read_text())}
     # These call QuerySet.exists().
     assert users == {
-        "deployed_storage.py",
         "deployed_views.py",
         "moved_uploads.py",
         "storage.py",
