@@ -13,6 +13,7 @@ from litefs_django._litefs.config.directories import real_shared_path
 from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.errors import OTHER_SUPERVISOR
 from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.system.threads import run_in_thread
@@ -96,6 +97,8 @@ def _supervisor_fault(settings: LiteFSSettings, check: str, node_file: NodeFile,
     if is_following and node_file.is_stalled():
         return "This node does not apply the primary's transactions."
     if check == "readiness" and settings.cluster.is_listed and not node_file.is_voting():
+        if node_file.generation() is None:
+            return OTHER_SUPERVISOR if node_file.has_other_format else "litefs_run is not running."
         # If another node stopped now, there could be no majority.
         return "This node has just started, and does not vote yet."
     return ""

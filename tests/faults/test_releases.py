@@ -13,8 +13,11 @@ from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
+from tests.support.variants import runs_last_release
 
 APPS = ["django.contrib.sessions", "litefs_django", "tests.support.project"]
+
+pytestmark = runs_last_release
 
 
 def start(cluster: Cluster, release: Path) -> None:
@@ -91,7 +94,8 @@ def test_older_supervisor_is_refused(make_cluster: MakeCluster, released: Path, 
 
     def is_not_ready() -> bool:
         with suppress(OSError):
-            return node.fetch("GET", "/litefs/readiness").status == 503
+            answer = node.fetch("GET", "/litefs/readiness")
+            return answer.status == 503 and OTHER_SUPERVISOR in answer.text
         return False
 
     node.install(under_test)

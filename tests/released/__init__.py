@@ -29,9 +29,6 @@ RELEASES = (
 )
 LAST = "5f22fe77"  # the release that tests and benchmarks run beside this code
 
-# Some releases need these, and this version does not.
-FORMER_REQUIREMENTS = ('aiohttp>=3.13.4; extra == "raft"', "mfusepy~=3.2.0")
-
 # The first release needs system calls that conda-forge's Python lacks.
 _SYSTEM_CALLS = """
 import os, runpy, signal
@@ -51,6 +48,15 @@ def unpack(release: str, directory: Path) -> Path:
         calls = _ROOT / "litefs_django/_litefs/system/system_calls.py"
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(str(calls)))
     return directory
+
+
+def is_in_history(release: str) -> bool:
+    """Return False in a shallow clone that lacks this release, and without git."""
+    try:
+        _git("cat-file", "-e", f"{release}^{{commit}}")
+    except (RuntimeError, FileNotFoundError):
+        return False
+    return True
 
 
 def extract(archive: tarfile.TarFile, directory: Path) -> None:

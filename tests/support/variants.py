@@ -6,6 +6,8 @@ from functools import partial
 
 import pytest
 
+from tests.released import LAST, is_in_history
+
 slow = partial(pytest.param, marks=pytest.mark.slow)
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
@@ -13,3 +15,7 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 uvicorn_is_slow = pytest.mark.parametrize("server", ["gunicorn", slow("uvicorn")])
 # For rules whose code is the same with WSGI and ASGI.
 uvicorn_is_exhaustive = pytest.mark.parametrize("server", ["gunicorn", exhaustive("uvicorn")])
+
+
+# Hosted CI services often clone only the last commit.
+runs_last_release = pytest.mark.xfail(not is_in_history(LAST), reason=f"This clone lacks {LAST}.", run=False)

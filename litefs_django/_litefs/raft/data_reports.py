@@ -63,7 +63,7 @@ class DataReports:
 
         The cluster is new, or its nodes have run another LiteFS or format 1, or the fixed primary has lost its disk.
         """
-        return not self._is_bootstrap and self._member.state.grants == 0 and self.newest_record.version == 0
+        return self._member.state.grants == 0 and self.newest_record.version == 0
 
     def is_stored(self, version: int) -> bool:
         """Return True if each majority of the members has a disk with this version of the record, or a newer one."""

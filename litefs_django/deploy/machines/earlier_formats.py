@@ -10,7 +10,7 @@ from dataclasses import replace
 from litefs_django.deploy.common.intent import DEPLOY, Intent
 from litefs_django.deploy.machines.facts import Facts
 
-# The machine formats 7 to 11 store an action as a flag. Any other flag is its word with two dashes.
+# The machine formats 7 to 12 store an action as a flag. Any other flag is its word with two dashes.
 _WORDS = {
     "": DEPLOY,
     "--swap": "replace",

@@ -34,7 +34,7 @@ from litefs_django.directories.tree import Entry
 _BATCH = 500  # markers in one transaction
 _NAME_MAX = 255  # bytes in each part of a path
 _MAX_LISTED = 10  # problems in the message
-_COPIED = "row "  # begins the mark that an unfinished move of machine format 11 has left for each copied row
+_COPIED = "row "  # begins the mark that an unfinished move up to machine format 12 has left for each copied row
 
 
 def check_uploads() -> int | None:

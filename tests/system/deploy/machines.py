@@ -19,7 +19,6 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from tests.released import FORMER_REQUIREMENTS
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups, show_limit
@@ -132,8 +131,8 @@ def _write_release(directory: Path, **fields: str) -> None:
 
 
 def _own_requirements() -> list[str]:
-    """Return the requirements of all extras, also those of earlier releases."""
-    return [*(metadata.requires("litefs-django") or ()), *FORMER_REQUIREMENTS]
+    """Return the requirements of all extras."""
+    return metadata.requires("litefs-django") or []
 
 
 def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.released import LAST, unpack
 from tests.support.machine import wait_until
+from tests.support.variants import runs_last_release
 from tests.system.deploy.machines import Machines, image_with_packages
 from tests.system.deploy.project import DOMAIN, Project, request, visitors
 from tests.system.deploy.saved_site import MODELS, URLS, page, primary, texts
@@ -20,6 +21,8 @@ from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
 CADDY = "/var/lib/caddy/.local/share/caddy"
 EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
 IN_DATABASE = ', uploads="database"'
+
+pytestmark = runs_last_release
 
 
 @pytest.fixture(autouse=True)

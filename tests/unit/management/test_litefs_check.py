@@ -1,4 +1,4 @@
-"""litefs_check without a running LiteFS. tests/mount/commands/test_check_command.py has real nodes."""
+"""litefs_check without a running LiteFS. tests/cluster/test_check_command.py has real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""litefs_status when no node answers. tests/mount/commands/test_status.py has real clusters."""
+"""litefs_status when no node answers. tests/cluster/test_status.py has real clusters."""
 
 from __future__ import annotations
 

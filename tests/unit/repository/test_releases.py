@@ -18,8 +18,10 @@ from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.synchronous import spool
 from litefs_django._litefs.system import file_lock, readers_file
 from tests.released import LAST, unpack
+from tests.support.variants import runs_last_release
 
 
+@runs_last_release
 def test_the_last_release_deploys_the_packages_that_it_needs(tmp_path: Path) -> None:
     """Otherwise, its nodes refuse to start in tests/system/deploy."""
     code = """

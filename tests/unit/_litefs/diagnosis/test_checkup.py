@@ -1,4 +1,4 @@
-"""Findings that need another user or timing. tests/mount/commands/test_check_command.py covers the others."""
+"""Findings that need another user or timing. tests/cluster/test_check_command.py covers the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Node reports with answers that a real LiteFS never gives. Real ones: tests/mount/commands/test_status.py."""
+"""Node reports with answers that a real LiteFS never gives. Real ones: tests/cluster/test_status.py."""
 
 from __future__ import annotations
 

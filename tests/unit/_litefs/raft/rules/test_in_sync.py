@@ -151,7 +151,7 @@ def test_the_first_election_waits_for_all_nodes(tmp_path: Path, fixed_primary: s
 
 def test_bootstrap_waits_for_no_node(tmp_path: Path) -> None:
     member = LocalMember("web1", ("web1", "web2"), ttl=3.0, directory=tmp_path, is_bootstrap=True, fixed_primary="web1")
-    assert not member.reports.is_first_election
+    assert member.reports.is_first_election, "of the nodes that are there, the most advanced one must win"
     assert member.reports.missing_members == []
 
 
