@@ -44,6 +44,8 @@ _PATIENCE_TRIPS = 4
 FULL_DISK_WAIT = 2.0
 # Seconds that a standby waits for a running node that may have more: after its own restart, or the primary's stop.
 RESTART_WAIT = 10.0
+# Seconds that a fixed primary waits for its standby after a start. Machines that boot together can be this far apart.
+STANDBY_WAIT = 30.0
 
 _INCOMPLETE = (
     "it has not copied all databases yet. Start a node that has them. If there is none, restart litefs_run with "
@@ -152,7 +154,16 @@ class Candidacy:
         seconds_free = self._seconds_free()
         if seconds_free < FULL_DISK_WAIT and self.member.reports.declines_standby_role:
             return True
+        if seconds_free < STANDBY_WAIT and self._awaits_standby():
+            return True
         return seconds_free < RESTART_WAIT and self._awaits_former_primary()
+
+    def _awaits_standby(self) -> bool:
+        """Return True if this fixed primary has restarted, and only an absent standby can show that its disk is old."""
+        member = self.member
+        if member.fixed_primary is None or member.state.grants:
+            return False
+        return not member.nodes.intersection(member.in_sync.receivers) <= {member.name, *member.peers}
 
     def _awaits_former_primary(self) -> bool:
         """Return True if this standby has restarted, and the former primary may return with more than it has.

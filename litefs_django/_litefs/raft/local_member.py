@@ -272,6 +272,7 @@ class LocalMember:
         self._raft.transport.send_due_hello()
         self._propose_due_commands()
         self._raft.tick()
+        self.membership.forget_stored_list()
         self.membership.drop_change_unless_leader()
         self.membership.log_vote_status()
         self.placement.step()
@@ -335,7 +336,7 @@ class LocalMember:
         if not record.cluster_id or not self.member_list.names or (self.is_member and not record.has_vote_record):
             return True
         if self.fixed_primary is not None:
-            return False
+            return self.membership.has_outdated_list
         if self.membership.wanted_list is not None and self._raft.is_leader:
             return True
         # Each new leader writes the member list again, with its term.

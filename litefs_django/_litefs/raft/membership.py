@@ -10,7 +10,8 @@ A change adds or removes one node (../DESIGN.md, "Changing the members"):
 3. The leader commits a Barrier, so that the requests which it has accepted before are applied (`advance_change`).
 4. The leader stores the wanted list if that is still safe (`_finish_change`).
 
-A fixed primary is the only member. That list comes from the settings, and is never stored or changed.
+A fixed primary is the only member. That list comes from the settings, and is never stored or changed. It
+replaces a stored one, so that all nodes become members if they elect their primary again.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.member_protocol import Member
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import ReplicatedLog
 from litefs_django._litefs.raft.raft_file import RaftFile
-from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS, MemberList
 from litefs_django._litefs.raft.rules.state import Barrier, CommandResult
 from litefs_django._litefs.raft.rules.timing import VotePermission, VoteReason, VoteStatus
 from litefs_django._litefs.raft.steady_clock import steady_time
@@ -61,6 +62,10 @@ class Membership:
     @property
     def member_list(self) -> MemberList:
         return self._fixed_list or self._file.record.member_list
+
+    @property
+    def has_outdated_list(self) -> bool:
+        return self._fixed_list is not None and self._file.record.member_list != NO_MEMBERS
 
     @property
     def is_voting(self) -> bool:
@@ -135,6 +140,11 @@ class Membership:
             # The votes for this node were based on the old list.
             self._raft.stop_leading()
             self._store_list(hello.member_list)
+
+    def forget_stored_list(self) -> None:
+        """Remove the list of an earlier election, once a fixed primary leads. A wrong PRIMARY on one node must not."""
+        if self.has_outdated_list and self._member.state.lease is not None:
+            self._file.update(member_list=NO_MEMBERS)
 
     def drop_change_unless_leader(self) -> None:
         """Forget the wanted list: `may_get_lease` would go on refusing each node outside of it."""

@@ -11,7 +11,9 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.supervisor_status import ask_status
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
-from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
+from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
 from litefs_django._litefs.system.waiting import wait_for
 
@@ -67,6 +69,16 @@ def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> 
             f'LITEFS["NODES"] does not contain all members of the cluster: {", ".join(sorted(missing))}. Add them, or '
             f'first run "manage.py litefs_members --remove {name}" on a running node. If a majority of the members is '
             "lost for good, use --bootstrap."
+        )
+
+
+def check_unlisted(settings: LiteFSSettings) -> None:
+    """Raise SupervisorError if this node has had others: they would return without what it writes alone."""
+    directory = settings.data_path / RAFT_DIRECTORY
+    if exists(directory / RAFT_FILE) and RaftFile(directory).record.member_list.names != (settings.cluster.this_name,):
+        raise SupervisorError(
+            f'LITEFS["NODES"] is missing, but {settings.data_path} belongs to a cluster. List its nodes. If the others '
+            f"are gone for good, list only this one and use --bootstrap, or remove {directory}."
         )
 
 

@@ -31,7 +31,7 @@ from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.start.application_files import create_application_files
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path, prepare_shared_directories
-from litefs_django._litefs.start.joining import check_joining, check_members, check_name
+from litefs_django._litefs.start.joining import check_joining, check_members, check_name, check_unlisted
 from litefs_django._litefs.start.listening import check_relay_port, wait_for_address
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.system import loopback, unix_socket
@@ -184,7 +184,9 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     identity = _identity(settings)
     check_relay_port(settings)
     check_name(cluster, identity)
-    if not is_bootstrap:
+    if not cluster.is_listed:
+        check_unlisted(settings)
+    elif not is_bootstrap and not settings.has_fixed_primary:
         check_members(cluster, peers, RaftFile(settings.data_path / RAFT_DIRECTORY))
     path = settings.run_path / LEASE_SOCKET
     listener = unix_socket.listen(path)

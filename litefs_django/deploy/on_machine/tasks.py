@@ -82,7 +82,7 @@ def read_state() -> dict[str, object]:
     """Return what a dry run needs to know about the deployed site."""
     applied = {alias: list(MigrationRecorder(connections[alias]).applied_migrations()) for alias in conf.databases()}
     has_backup = bool(settings.LITEFS.get("BACKUP"))
-    return {"applied": applied, "has_backup": has_backup, "time_zone": settings.TIME_ZONE}
+    return {"applied": applied, "has_backup": has_backup, "time_zone": settings.TIME_ZONE or "UTC"}
 
 
 def database_files() -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.intent import DEPLOY, Intent
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.machines.cluster import Cluster
@@ -19,7 +19,7 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.final_check import finish
-from litefs_django.deploy.rollout.history import History
+from litefs_django.deploy.rollout.history import History, is_any_pinned
 from litefs_django.deploy.rollout.moving_uploads import check_sharing
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
@@ -75,10 +75,12 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
         console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
     has_consent = replaces_secrets or history.is_rolling_back  # the first run has asked before it stored its intent
     OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=has_consent)
-    is_stored = any(history.deployed in machine.facts.stored for machine in cluster.machines)
-    if is_stored and not history.is_rolling_back:
-        present = installing.read_stored(cluster, history.deployed)
-        check_sharing(console, present, installing.read_stored(cluster, target), "Roll back nevertheless")
+    # A deploy that has pinned the machines may have moved the uploads, although it has not switched.
+    present = last.target if last.action == DEPLOY and is_any_pinned(cluster) else history.deployed
+    for id in dict.fromkeys([history.deployed, present]):
+        if any(id in machine.facts.stored for machine in cluster.machines) and not history.is_rolling_back:
+            releases = installing.read_stored(cluster, id), installing.read_stored(cluster, target)
+            check_sharing(console, *releases, "Roll back nevertheless")
     release = _go_back(cluster, console, directory, history, links)
     record_key(cluster, console, release)
     finish(cluster, console, release)

@@ -58,8 +58,10 @@ def test_only_the_primary_has_to_run(make_cluster: MakeCluster) -> None:
     primary.kill("all")
     cluster.start()
     names.append(Visitor().write(replicas[0]).name)
-    for node in cluster.nodes:
+    for node in replicas:
         assert node.stop() == 0
+    cluster.wait_for(lambda: not primary.standby_names(), "the primary continues alone")
+    assert primary.stop() == 0
     primary.start_and_wait()
     names.append(Visitor().write(primary).name)
     cluster.start()
@@ -152,8 +154,9 @@ def test_a_single_node_needs_no_setting_and_grows_to_three(make_cluster: MakeClu
 
 
 @pytest.mark.exhaustive
-def test_a_member_does_not_run_alone_without_its_nodes(start_cluster: MakeCluster) -> None:
-    node = start_cluster(2, tables=False).replica
+@pytest.mark.parametrize("election", ["raft", "static"])
+def test_a_node_does_not_run_alone_without_its_nodes(start_cluster: MakeCluster, election: str) -> None:
+    node = start_cluster(2, election=election, tables=False).primary
     assert node.stop() == 0
     alone = Node({"BINARY": node.litefs["BINARY"], "NODE": node.name}, node.directory)
-    assert 'LITEFS["NODES"] does not contain all members of the cluster' in refusal(alone)
+    assert 'LITEFS["NODES"] is missing, but' in refusal(alone)

@@ -272,7 +272,10 @@ def refusal_at_first_start(absent: Sequence[str]) -> str:
 
 def refusal_beside_newer(ahead: Collection[str], *, is_fixed: bool) -> str:
     """Return why a node cannot become the first primary of nodes that have data."""
-    return f"it lacks transactions of {' and '.join(sorted(ahead))}. {_leave_role_to(ahead, is_fixed=is_fixed)}"
+    return (
+        f"it lacks transactions of {' and '.join(sorted(ahead))}. {_leave_role_to(ahead, is_fixed=is_fixed)}. If no "
+        f"other node can be the primary, run {_data_loss_command('NODE')}"
+    )
 
 
 def _leave_role_to(others: Collection[str], *, is_fixed: bool) -> str:

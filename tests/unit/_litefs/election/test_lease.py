@@ -665,3 +665,13 @@ async def test_the_first_election_waits_for_this_nodes_positions(lease: LeaseSer
     assert lease.candidacy.refusal is None, "nothing is known to be wrong"
     member.positions = {}
     assert await lease.acquire("s2", "") is DONE
+
+
+async def test_a_fixed_primary_waits_for_its_standby_after_a_start(lease: LeaseService, member: FakeMember) -> None:
+    member.fixed_primary = "web1"
+    member.in_sync = InSync(version=1, nodes=("web1", "web2"), receivers={"web2": "spool"})
+    assert await lease.acquire("s1", "") is REFUSED
+    await asyncio.sleep(candidacy.STANDBY_WAIT - 1)
+    assert await lease.acquire("s2", "") is REFUSED
+    await asyncio.sleep(2)
+    assert await lease.acquire("s3", "") is DONE

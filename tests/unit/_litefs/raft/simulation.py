@@ -174,7 +174,8 @@ class SimulatedCluster:
         order = stored["term"], stored["version"]
         if self._orders.get(name) != order:
             self._log(f"{name} stores {order} {stored['names']}")
-        assert self._orders.get(name, (0, 0)) <= order, f"{name} goes back to an older list"
+        is_fixed = name in self.nodes and self.nodes[name].fixed_primary is not None
+        assert is_fixed or self._orders.get(name, (0, 0)) <= order, f"{name} goes back to an older list"
         assert self._lists.setdefault(order, stored["names"]) == stored["names"], f"two lists {order}"
         self._orders[name] = order
         path.write_text(text)

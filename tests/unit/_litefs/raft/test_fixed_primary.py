@@ -11,7 +11,7 @@ from litefs_django._litefs.errors import UPGRADE_HINT
 from litefs_django._litefs.raft.links.connections import Message
 from litefs_django._litefs.raft.links.hello import VERSION
 from litefs_django._litefs.raft.raft_file import RaftFile
-from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS
+from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS, MemberList
 from litefs_django._litefs.raft.rules.state import SetClusterId
 from litefs_django._litefs.raft.rules.timing import BOOTSTRAP_DELAY
 from tests.unit._litefs.raft.members import TTL
@@ -148,3 +148,15 @@ def test_a_replica_that_restarts_follows_again(cluster: SimulatedCluster) -> Non
     start(cluster, "web2")
     cluster.run_for(TTL, cluster.use_leases)
     assert (cluster.nodes["web2"].holder, cluster.restarts) == ("web1", [])
+
+
+def test_the_members_of_an_earlier_election_are_forgotten(cluster: SimulatedCluster, tmp_path: Path) -> None:
+    """A single node grows to three with a fixed primary, which then elect theirs."""
+    alone = MemberList(names=("web1",), term=1, version=1)
+    RaftFile(tmp_path / "web1").update(has_vote_record=True, term=1, member_list=alone, cluster_id=CLUSTER_ID)
+    start(cluster, *NAMES)
+    grant_lease(cluster)
+    cluster.kill_all()
+    start(cluster, *NAMES, primary=None)
+    cluster.run_for(20)
+    assert {node.member_list.names for node in cluster.nodes.values()} == {NAMES}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,9 +11,13 @@ import pytest
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.layout import MACHINE_FORMAT
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.node_settings import MEDIA
+from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.rollout import deploying, installing
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import advice, copy, interrupted, power_on
-from tests.unit.deploy.model.world import World, code_of
+from tests.unit.deploy.model.world import Vanished, World, code_of
 
 RESTORE = "restore 2020-12-24T17:59"
 LAST = 11  # the machine format of the last release
@@ -124,3 +129,25 @@ def test_the_present_format_deploys_and_returns_while_it_serves(owner: Owner, wa
         assert owner.run(world, command)[0] == 0
         assert "web1 stop" not in world.log
         assert (served(world), world.wrongs) == ([expected] * 3, set())
+
+
+def test_a_rollback_asks_after_an_interrupted_move_of_uploads(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The release that has not been switched to is the only one that finds them."""
+
+    def pin_and_die(cluster: Cluster, console: Console, release: object) -> None:
+        cluster.each(lambda machine: machine.change("pin"), cluster.data_nodes)
+        raise Vanished
+
+    def read_stored(cluster: Cluster, id: str) -> Release:
+        return replace(original(cluster, id), shared={MEDIA: "media"} if code_of(id) == "B" else {})
+
+    world = deployed_with(MACHINE_FORMAT)
+    with monkeypatch.context() as patch:
+        patch.setattr(deploying.Rollout, "_must_move_uploads", lambda self: True)
+        patch.setattr(deploying, "move_uploads", pin_and_die)
+        assert owner.run(world, "B")[0] == 130
+    original = installing.read_stored
+    monkeypatch.setattr(installing, "read_stored", read_stored)
+    monkeypatch.setattr(Console, "insist", Mock(side_effect=DeployError("Canceled.")))
+    assert owner.run(world, "rollback")[0] == 1
+    assert "does not use the shared directory" in Console.insist.call_args.args[0]  # type: ignore[attr-defined]
