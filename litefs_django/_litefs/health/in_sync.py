@@ -90,7 +90,10 @@ def _advise(facts: Facts, record: InSync) -> str:
     needed = [name for name in record.nodes if name not in facts.answering]
     start = " or ".join(needed) or "all nodes with their own disks"
     best = _most_advanced(facts, record)
-    if facts.settings.has_fixed_primary and best != facts.settings.cluster.primary:
+    fixed = facts.settings.cluster.primary
+    if fixed and record.nodes and fixed not in record.nodes and not needed:
+        return f'Stop all nodes, and set LITEFS["PRIMARY"] to {" or ".join(record.nodes)}.'
+    if fixed and best != fixed:
         return f"Start {start}. If that data is lost for good, {REPLACE_FIXED_PRIMARY}"
     chosen = f"{best}, the most advanced node that answers" if best else "that node"
     return with_command(

@@ -73,6 +73,8 @@ def _missing_primary(facts: Facts) -> Problem:
         names = ", ".join(unknown)
         message = f"The primary is unknown: no node that answers is primary, and there is no answer from {names}."
     fix, command = _NO_PRIMARY[facts.settings.leader_election]
+    if facts.settings.cluster.primary in facts.answering:
+        fix = f"The log of litefs_run on {facts.settings.cluster.primary} contains the reason."
     return Rule.NO_PRIMARY.problem(message, fix=with_command(fix, command))
 
 

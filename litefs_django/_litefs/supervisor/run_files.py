@@ -57,9 +57,8 @@ class RunFiles:
                 self._keep_copy(path)
         # The backup process writes this file again.
         self._copies.pop(run_path / status_file.NAME, None)
-        self._directories = {str(path.parent) for path in self._copies if path != run_path} | {str(run_path)}
-        self._versions: list[tuple[int, int] | None] = []  # of these directories, at the last call
-        self._changed_at = 0.0  # when they last differed
+        self._version: tuple[int, int] | None = None  # of the directory, at the last call
+        self._changed_at = 0.0  # when it last differed
         self._is_settled = False  # a search has succeeded at least _SEARCH_TIME after that
 
     def _keep_copy(self, path: Path) -> None:
@@ -92,10 +91,10 @@ class RunFiles:
 
     def _restore(self) -> None:
         # Removing or replacing a file changes its directory, so most calls need not look at the files.
-        versions = [_version(directory) for directory in self._directories]
+        version = _version(self._run_path)
         now = time.monotonic()
-        if versions != self._versions:
-            self._versions = versions
+        if version != self._version:
+            self._version = version
             self._changed_at = now
             self._is_settled = False
         if not self._is_settled:
@@ -122,7 +121,7 @@ class RunFiles:
             raise SupervisorError(f'LITEFS["RUN_PATH"] {self._run_path} {problem}.')
 
 
-def _version(directory: str) -> tuple[int, int] | None:
+def _version(directory: Path) -> tuple[int, int] | None:
     """Return a value that changes when a file in this directory is removed or replaced."""
     try:
         status = os.stat(directory)

@@ -20,7 +20,7 @@ import pytest
 from django.core.files.base import ContentFile
 from django.test.client import BOUNDARY, MULTIPART_CONTENT, encode_multipart
 
-from litefs_django.deploy.node_settings import SHARED_STORAGE, STORAGE
+from litefs_django.deploy.node_settings import SHARED_STORAGE
 from tests.support.applications import web_server
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Endpoint
@@ -33,7 +33,7 @@ START = "from tests.support import stdlib_watch; stdlib_watch.start()\n"
 RUN_MODULE = "import runpy, sys; del sys.argv[:2]; runpy.run_module(sys.argv[0], run_name='__main__')"
 
 VIEWS = "tests.support.project.watched_views"
-BACKENDS = {"default": SHARED_STORAGE, "deployed": STORAGE, "database": "litefs_django.files.storage.DatabaseStorage"}
+BACKENDS = {"default": SHARED_STORAGE, "database": "litefs_django.files.storage.DatabaseStorage"}
 SESSIONS = "django.contrib.sessions.middleware.SessionMiddleware"
 BOTH = {
     "EMAIL_BACKEND": "django.core.mail.backends.locmem.EmailBackend",

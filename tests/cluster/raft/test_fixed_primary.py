@@ -15,7 +15,7 @@ from tests.support.visitor import Visitor
 
 
 def change_primary(cluster: Cluster, name: str | None) -> None:
-    """Stop all nodes, the primary first, and set PRIMARY. With None, they elect one."""
+    """Stop all nodes in their order, and set PRIMARY. With None, they elect one."""
     for node in cluster.nodes:
         if node.is_running:
             assert node.stop() == 0
@@ -103,7 +103,11 @@ def test_changes_of_the_primary_and_of_the_election(start_cluster: MakeCluster) 
     names = [Visitor().write(cluster.replica).name]
     for name in ("node3", None, "node2", "node1", None):
         cluster.wait_equal()
-        cluster.nodes.sort(key=lambda node: not node.is_primary())
+        is_elected = len(cluster.primary.lease_status()["members"]) > 1
+        if is_elected and name and cluster.primary.name != name:
+            cluster.promote(cluster.node(name))
+        # An elected primary stops last, and a fixed one first.
+        cluster.nodes.sort(key=lambda node: node.is_primary() == is_elected)
         change_primary(cluster, name)
         cluster.start()
         assert name in (None, cluster.primary.name)

@@ -164,4 +164,8 @@ def test_advice_if_the_fixed_primary_has_old_data() -> None:
     txids = {"web1": 4, "web2": 5}
     reports = [NodeReport(name=name, info=info, positions={"db": Position(txids[name], "a" * 16)}) for name in txids]
     (problem,) = in_sync_problems(replace(facts(3, found, **FIXED), reports=reports))
-    assert problem.hint.endswith('set LITEFS["PRIMARY"] to web2.')
+    assert problem.hint.startswith('Start web3. If that data is lost for good, set LITEFS["PRIMARY"] to the most')
+    assert "--accept-data-loss" in problem.hint
+    reports.append(replace(reports[1], name="web3"))
+    (problem,) = in_sync_problems(replace(facts(3, found, **FIXED), reports=reports))
+    assert problem.hint == 'Stop all nodes, and set LITEFS["PRIMARY"] to web2 or web3.'

@@ -24,14 +24,11 @@ def run_path(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", ["litefs.yml", "bin/program"])
-def test_only_changed_directories_are_searched(run_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_changed_directory_is_searched(run_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def has_clock_ticked() -> bool:
         run_path.parent.touch()
-        return run_path.parent.stat().st_ctime_ns > (run_path / "bin").stat().st_ctime_ns
+        return run_path.parent.stat().st_ctime_ns > run_path.stat().st_ctime_ns
 
-    (run_path / "bin").mkdir()
-    (run_path / "bin/program").write_text("own")
     files = RunFiles(run_path, {})
     search = Mock(wraps=files._create_missing)
     monkeypatch.setattr(files, "_create_missing", search)
@@ -40,9 +37,9 @@ def test_only_changed_directories_are_searched(run_path: Path, name: str, monkey
         files.restore()
     assert search.call_count == 4
     wait_until(has_clock_ticked, "a change gets a later time")
-    (run_path / name).unlink()
+    (run_path / "litefs.yml").unlink()
     files.restore()
-    assert (run_path / name).read_text() == "own"
+    assert (run_path / "litefs.yml").read_text() == "own"
 
 
 def test_an_error_is_reported_until_it_ends(run_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -21,11 +22,6 @@ from tests.support.machine import SECRET, wait_until
 
 
 def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
-    # A link, so that a file can take the directory's place in one step.
-    (tmp_path / "helpers").mkdir()
-    (tmp_path / "helpers" / "fusermount3").touch()
-    (tmp_path / "bin").symlink_to("helpers")
-
     def problems() -> list[object] | None:
         with suppress(SupervisorError):
             return list(ask(tmp_path, "status", timeout=10)["problems"])
@@ -49,9 +45,11 @@ def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
         with subprocess.Popen(command, pass_fds=[listener.fileno()]) as witness:
             try:
                 wait_until(lambda: problems() == [], "it is healthy")
-                (tmp_path / "link").symlink_to("node.json")
-                (tmp_path / "link").replace(tmp_path / "bin")
-                wait_until(lambda: "cannot be created (Not a directory)" in str(problems()), "it reports that")
+                witness.send_signal(signal.SIGSTOP)
+                (tmp_path / "lease").unlink()
+                (tmp_path / "lease").mkdir()
+                witness.send_signal(signal.SIGCONT)
+                wait_until(lambda: "cannot be created (Is a directory)" in str(problems()), "it reports that")
             finally:
                 witness.terminate()
     assert witness.returncode == 0
