@@ -8,7 +8,7 @@ There are more requests, for this node's supervisor:
 - GET /litefs_django/status
 - PUT /litefs_django/members?add=NODE or ?remove=NODE asks the leader to change the member list. Repeat the request
   until the response has "done" or "error" (raft/change_result.py).
-- PUT /litefs_django/accept_data_loss?node=NODE lets NODE become the primary although it lacks the newest data. The
+- PUT /litefs_django/accept_data_loss lets this node become the primary although it lacks the newest data. The
   response is as for `members`.
 - PUT /litefs_django/successor?node=NODE tells NODE for a few seconds that commits are blocked until it is the primary.
 - PUT /litefs_django/left?until=NS releases the lease after LiteFS has ended. It has no effect after that time
@@ -67,7 +67,7 @@ class ConsulApi:
                 result = add_or_remove(self.member, **request.query)
                 return _as_json(result.as_json())
             case "PUT", "/litefs_django/accept_data_loss":
-                result = await accept_data_loss(self.member, request.query["node"])
+                result = accept_data_loss(self.member)
                 return _as_json(result.as_json())
             case "PUT", "/litefs_django/successor":
                 self._name_successor(request.query["node"])

@@ -244,6 +244,11 @@ def ask_primary(
     return str(ask_node(peers, primary, "promote", report, timeout=PROMOTE_TIMEOUT, **arguments))
 
 
+def ask_to_accept_loss(peers: Peers, name: str, report: ProgressCallback) -> str:
+    """Ask node `name` to become the primary with the data that it has. Return the result; raise SupervisorError."""
+    return str(ask_node(peers, name, "accept_data_loss", report, timeout=PROMOTE_TIMEOUT, node=name))
+
+
 def _send_request(server: socket.socket, request: Mapping[str, Any], report: ProgressCallback) -> Any:
     server.sendall(_encode({"version": VERSION, **request}))
     with server.makefile("rb") as lines:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
-from litefs_django._litefs.raft.local_member import LocalMember, now
-from litefs_django._litefs.raft.proposals import propose
+from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.member_list import MemberList
-from litefs_django._litefs.raft.rules.state import AcceptDataLoss
-from litefs_django._litefs.raft.rules.timing import ANSWER
 
 
 def add_or_remove(member: LocalMember, *, add: str = "", remove: str = "") -> ChangeResult:
@@ -77,24 +74,21 @@ def _problem_of_connections(member: LocalMember, added: str, wanted: MemberList)
     return ""
 
 
-async def accept_data_loss(member: LocalMember, node: str) -> ChangeResult:
-    """Let only this node become the primary, whatever data it has."""
-    state = member.state
+def accept_data_loss(member: LocalMember) -> ChangeResult:
+    """Let this node become the primary, whatever data it has. Repeat the call until it is done or rejected."""
+    name = member.name
     holder = member.holder
-    copies = {name: hello.copies for name, hello in member.peers.items()}
-    copies[member.name] = member.reports.copies
-    if holder == node:
+    if holder == name:
         # This request is a repetition: the first response was lost.
         return ChangeResult(ChangeStatus.DONE)
     if holder is not None:
         problem = f"{holder} is the primary. Run litefs_promote without --accept-data-loss."
         return ChangeResult(ChangeStatus.REJECTED, problem)
-    if copies.get(node) is None or not member.may_get_lease(node):
-        problem = f"{node} cannot become the primary: its LiteFS is not running, or it is not a member."
+    if member.reports.copies is None or not member.may_get_lease(name):
+        problem = f"{name} cannot become the primary: its LiteFS is not running, or it is not a member."
         return ChangeResult(ChangeStatus.REJECTED, problem)
-    record = member.in_sync.after_data_loss(node)
-    result = await propose(member, AcceptDataLoss(after=state.grants, in_sync=record), now() + ANSWER)
-    if result is None or not result.is_done:
+    if member.raft_leader is None or member.state.lease is not None:
         problem = "A majority of nodes must be up and connected to each other on RELAY_PORT."
         return ChangeResult(ChangeStatus.BLOCKED, problem)
+    member.reports.accept_data_loss()
     return ChangeResult(ChangeStatus.DONE)

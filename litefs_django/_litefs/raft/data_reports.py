@@ -7,10 +7,19 @@ restart of all nodes loses that state. So each node also stores the record, and 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from time import monotonic
+from typing import NamedTuple
 
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.member_protocol import Member
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.timing import LOSS_ACCEPTED_FOR
+
+
+class _AcceptedLoss(NamedTuple):
+    record: InSync
+    grants: int  # State.grants: the next grant ends it
+    until: float  # by `monotonic`
 
 
 class DataReports:
@@ -25,12 +34,29 @@ class DataReports:
 
         self._member = member
         self._is_bootstrap = is_bootstrap
+        self._accepted: _AcceptedLoss | None = None
+
+    def accept_data_loss(self) -> None:
+        """Let this node take the free lease with whatever data it has, for a few seconds.
+
+        No other node learns of this before the grant, whose command has the record. So it changes nothing if LiteFS
+        does not ask for the lease in time.
+        """
+        record = self.newest_record.after_data_loss(self._member.name)
+        self._accepted = _AcceptedLoss(record, self._member.state.grants, monotonic() + LOSS_ACCEPTED_FOR)
+
+    @property
+    def _accepted_record(self) -> InSync:
+        accepted = self._accepted
+        if accepted is None or accepted.grants != self._member.state.grants or monotonic() > accepted.until:
+            return NO_RECORD
+        return accepted.record
 
     @property
     def newest_record(self) -> InSync:
-        """The newest record in the state, on this node's disk, or on that of a connected node."""
+        """The newest record in the state, on this node's disk, or on that of a connected node; or an admin's."""
         records = [hello.in_sync for hello in self._member.peers.values()]
-        return newest(self._member.state.in_sync, self.stored_record, *records)
+        return newest(self._member.state.in_sync, self.stored_record, self._accepted_record, *records)
 
     @property
     def missing_members(self) -> list[str]:
@@ -41,7 +67,7 @@ class DataReports:
         member = self._member
         stored_by = set(self.newest_record.stored_by)
         # If the replicated state has a record, no disk has a newer one.
-        if member.state.in_sync.version != 0 or self._is_bootstrap:
+        if member.state.in_sync.version != 0 or self._is_bootstrap or self._accepted_record.version:
             return []
         if not stored_by:
             connected = {member.name, *member.peers}

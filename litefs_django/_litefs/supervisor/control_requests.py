@@ -19,7 +19,13 @@ from litefs_django._litefs.databases.transaction_files import last_write_time
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
-from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
+from litefs_django._litefs.peers.control import (
+    CATCH_UP_TIMEOUT,
+    Handler,
+    ProgressCallback,
+    ask_node,
+    ask_to_accept_loss,
+)
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.primary_change.cycle import Cycle
@@ -160,8 +166,11 @@ class ControlRequests:
         return result
 
     def _accept_data_loss(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        result = self.litefs.lease.accept_data_loss(request, report)
-        self._let_keep_role(str(request["node"]), report)
+        name = str(request["node"])
+        if name != self.config.name:
+            return ask_to_accept_loss(self.config.peers, name, report)
+        result = self.litefs.lease.accept_data_loss(name, report)
+        self.cycle.keep_role()
         return result
 
     def _let_keep_role(self, name: str, report: ProgressCallback) -> None:

@@ -13,7 +13,13 @@ from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
-from litefs_django._litefs.peers.control import ControlServer, Handler, ProgressCallback, ask_primary
+from litefs_django._litefs.peers.control import (
+    ControlServer,
+    Handler,
+    ProgressCallback,
+    ask_primary,
+    ask_to_accept_loss,
+)
 from litefs_django._litefs.supervisor.control_requests import request_stop
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
 from litefs_django._litefs.supervisor.processes.children import ProcessManager
@@ -52,7 +58,7 @@ class WitnessSupervisor:
             "status": self._status,
             "promote": self._promote,
             "members": self._lease.change_members,
-            "accept_data_loss": self._lease.accept_data_loss,
+            "accept_data_loss": lambda request, report: ask_to_accept_loss(config.peers, request["node"], report),
             "stop": partial(request_stop, config.name),
         }
         self._alerts = start_alerts(config, self._children)

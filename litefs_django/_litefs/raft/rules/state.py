@@ -147,17 +147,6 @@ class UpdateInSync:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AcceptDataLoss:
-    """Replace the record while there is no primary, so that a node without the newest data can become one.
-
-    `after` is as in Acquire.
-    """
-
-    after: int
-    in_sync: InSync
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetClusterId:
     """Set LiteFS's cluster id. It cannot be changed afterwards."""
 
@@ -169,7 +158,7 @@ class Barrier:
     """Change nothing. Once it is applied, everything committed before its proposal is applied, too."""
 
 
-Command = Acquire | TakeOver | Renew | Release | Expire | UpdateInSync | AcceptDataLoss | SetClusterId | Barrier
+Command = Acquire | TakeOver | Renew | Release | Expire | UpdateInSync | SetClusterId | Barrier
 _COMMANDS: dict[str, type[Command]] = {kind.__name__: kind for kind in get_args(Command)}
 
 
@@ -233,7 +222,7 @@ def apply(state: State, text: str | bytes) -> CommandResult:
             return CommandResult(True, _freed(state, command.in_sync))
         case Expire() as command if _may_expire(state, command):
             return CommandResult(True, _freed(state, NO_RECORD))
-        case UpdateInSync() | AcceptDataLoss() as command if _may_update(state, command):
+        case UpdateInSync() as command if _may_update(state, command):
             return CommandResult(True, replace(state, in_sync=command.in_sync))
         case SetClusterId() as command if command.cluster_id:
             new = replace(state, cluster_id=state.cluster_id or command.cluster_id)
@@ -250,12 +239,8 @@ def _may_expire(state: State, command: Expire) -> bool:
     return state.holds(command.session, command.grant)
 
 
-def _may_update(state: State, command: UpdateInSync | AcceptDataLoss) -> bool:
-    if command.in_sync.version <= state.in_sync.version:
-        return False
-    if isinstance(command, UpdateInSync):
-        return state.holds(command.session, command.grant)
-    return state.lease is None and command.after == state.grants
+def _may_update(state: State, command: UpdateInSync) -> bool:
+    return command.in_sync.version > state.in_sync.version and state.holds(command.session, command.grant)
 
 
 def _freed(state: State, in_sync: InSync) -> State:

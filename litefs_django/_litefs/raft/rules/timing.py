@@ -22,6 +22,8 @@ STALL_TIMEOUT = 1.0
 MAX_STALL_STEP = 0.3
 # Seconds that a node waits for others that have data: with --bootstrap, or as the fixed primary.
 BOOTSTRAP_DELAY = 3.0
+# Seconds in which a node may take the lease after `litefs_promote --accept-data-loss`.
+LOSS_ACCEPTED_FOR = 7.0
 # Seconds after which a node that cannot vote recommends --bootstrap.
 MEMBERS_LOST_AFTER = 30.0
 

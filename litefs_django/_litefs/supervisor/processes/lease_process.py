@@ -17,7 +17,7 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.raft.change_result import ChangeResult, ChangeStatus
 from litefs_django._litefs.raft.lease_status import LeaseStatus
-from litefs_django._litefs.raft.rules.timing import StallDetector
+from litefs_django._litefs.raft.rules.timing import LOSS_ACCEPTED_FOR, StallDetector
 from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
 from litefs_django._litefs.system import unix_socket
@@ -35,6 +35,7 @@ _ANSWER_TIMEOUT = 1.0
 _RETRY_INTERVAL = 0.1
 _CHANGE_INTERVAL = 0.05  # between two requests for a change
 _CHANGE_TIMEOUT = 10.0  # for a change of the members
+_GRANT_TIME = 3.0  # from LiteFS's request for the lease until the result is known
 _HANG_TIMEOUT = 30.0  # without a heartbeat; longer than a loaded machine or a short SIGSTOP delays it
 
 
@@ -136,14 +137,19 @@ class LeaseProcess(RestartedProcess):
         query = urlencode({key: request[key] for key in ("add", "remove") if request.get(key)})
         return self._change(f"members?{query}")
 
-    def accept_data_loss(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        """Make `request["node"]` the primary without the newest data. Raise SupervisorError on failure."""
-        name = str(request["node"])
-        self._change(f"accept_data_loss?{urlencode({'node': name})}")
+    def accept_data_loss(self, name: str, report: ProgressCallback) -> str:
+        """Make this node, `name`, the primary without the newest data. Raise SupervisorError on failure."""
+        self._change("accept_data_loss")
         report(f"waiting until {name} is the primary")
-        if wait_for(lambda: self.find_holder() == name, _CHANGE_TIMEOUT, _RETRY_INTERVAL):
+        holder = wait_for(self.find_holder, LOSS_ACCEPTED_FOR + _GRANT_TIME, _RETRY_INTERVAL)
+        if holder == name:
             return f"{name} is the primary now."
-        raise SupervisorError(f"{name} may become the primary now, but has not yet done so. Its log has the reason.")
+        if holder is not None:
+            raise SupervisorError(f"{holder} has become the primary meanwhile. Nothing was given up.")
+        status = self.status()
+        if status is None or status.leader is None:
+            raise SupervisorError(f"The majority was lost, so {name} may yet become the primary. See litefs_status.")
+        raise SupervisorError(f"{name} has not become the primary. Nothing was given up. Its log has the reason.")
 
     def find_holder(self) -> str | None:
         """Return the node that holds the lease; None if there is none, or the process does not answer."""

@@ -34,6 +34,6 @@ def test_dead_litefs_is_not_offered_as_the_primary(tmp_path: Path, monkeypatch: 
     member.state.lease = None
     assert has_copies_at(201), "the election waits for a LiteFS that restarts"
     assert not has_copies_at(300)
-    assert asyncio.run(accept_data_loss(member, "web1")).status is ChangeStatus.REJECTED
+    assert accept_data_loss(member).status is ChangeStatus.REJECTED
     read_positions.return_value = {}
     assert has_copies_at(301)

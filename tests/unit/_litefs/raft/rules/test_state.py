@@ -15,7 +15,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.state import (
     VERSION,
-    AcceptDataLoss,
     Acquire,
     Barrier,
     Command,
@@ -220,9 +219,6 @@ VERSION_1: dict[str, Command] = {
     '{"version": 1, "command": "Barrier"}': Barrier(),
     f'{{"version": 1, "command": "UpdateInSync", "session": "s1", "grant": 1, "in_sync": {IN_SYNC}}}': UpdateInSync(
         session="s1", grant=1, in_sync=InSync(version=2, nodes=("web1",))
-    ),
-    f'{{"version": 1, "command": "AcceptDataLoss", "after": 1, "in_sync": {IN_SYNC}}}': AcceptDataLoss(
-        after=1, in_sync=InSync(version=2, nodes=("web1",))
     ),
 }
 
