@@ -78,8 +78,9 @@ def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
     if returns_rows:
         # The row of a log record needs no id.
         cursor.execute("SELECT NULL")
-    # Model.save() inserts the row, or fails, if its UPDATE finds none.
-    cursor.reset_rowcount(1 if sql.startswith("UPDATE") else 0)
+    # Model.save() inserts the row, or fails, if its UPDATE finds none. It shows the count to nobody.
+    is_saving = _find_frame({("django.db.models.base", "_do_update")}) is not None
+    cursor.reset_rowcount(1 if is_saving else 0)
 
 
 @lru_cache(maxsize=100)

@@ -26,6 +26,7 @@ class Config(AppConfig):
         logging.warning("loading")
         Tag.objects.update_or_create(name="first", defaults={"name": "first"})
         Tag.objects.filter(name="outdated").delete()
+        assert Tag.objects.filter(name="waiting").update(name="claimed") == 0
 """,
 }
 
