@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from django.conf import settings
@@ -25,12 +25,14 @@ class Progress(NamedTuple):
 
     - `is_begun`: it may also have changes of the next one
     - `digest`: identifies the operations to which `done` refers
+    - `deferred`: the SQL of their indexes that Django has put off until the end of the migration
     """
 
     done: int = 0
     is_begun: bool = False
     digest: str = ""
     is_backwards: bool = False
+    deferred: Sequence[str] = ()
 
     @property
     def touched(self) -> int:
@@ -52,7 +54,8 @@ def read(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
     found = _convert_earlier_format(row.name for row in rows if row.app == _EARLIER_FORMAT)
     for row in rows:
         if row.app.startswith(_PROGRESS):
-            found[row.app.removeprefix(_PROGRESS)] = Progress(*json.loads(row.name))
+            record = Progress(*json.loads(row.name))
+            found[row.app.removeprefix(_PROGRESS)] = record._replace(deferred=tuple(record.deferred))
     return found
 
 
@@ -92,11 +95,11 @@ def describe_partly_unapplied(connection: BaseDatabaseWrapper) -> str:
 
 def correct(connection: BaseDatabaseWrapper, name: str, digest: str, count: int) -> None:
     """Replace the record of an unfinished migration by the values of `litefs_migrate --record`."""
-    is_backwards = unfinished(connection)[name].is_backwards
-    if is_backwards and digest == _UNDONE:
+    record = unfinished(connection)[name]
+    if record.is_backwards and digest == _UNDONE:
         delete(connection, name)
     else:
-        save(connection, name, Progress(count, digest=digest, is_backwards=is_backwards))
+        save(connection, name, record._replace(done=count, is_begun=False, digest=digest))
 
 
 def save(connection: BaseDatabaseWrapper, name: str, progress: Progress) -> None:

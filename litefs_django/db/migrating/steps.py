@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from functools import cached_property, partial
@@ -26,6 +27,7 @@ from litefs_django.db.migrating.progress import Progress
 _SCHEMA_CHANGES = {OperationCategory.ADDITION, OperationCategory.REMOVAL, OperationCategory.ALTERATION}
 # Statements that have the same effect inside a transaction. None includes WITH.
 _PLAIN_SQL = {StatementKind.READ, StatementKind.DML, StatementKind.WRITE, None}
+_INDEXED_TABLE = re.compile(r'^CREATE (?:UNIQUE )?INDEX "[^"]+" ON "([^"]+)"')
 
 # Gets the schema editor, and a function that runs the operation with any schema editor.
 _Runner = Callable[[BaseDatabaseSchemaEditor, Run], None]
@@ -93,7 +95,22 @@ class Steps:
             must_run = is_applied if self._is_backwards else not is_applied
             runner = partial(self._run, index) if must_run else _skip
             steps.append(_Wrapped(operation, runner))
-        return steps
+        # Django reverses the list for a rollback.
+        catch_up = Hook(self._create_missed_indexes)
+        return [*steps, catch_up] if self._is_backwards else [catch_up, *steps]
+
+    def _create_missed_indexes(self, schema_editor: BaseDatabaseSchemaEditor, state: ProjectState) -> None:
+        """Create the indexes that an earlier run has deferred, unless it has lived to create them."""
+        found = self._unfinished.get(self._name)
+        if found is None or not found.deferred:
+            return
+        with self._connection.cursor() as cursor:
+            existing = dict(cursor.execute("SELECT name, sql FROM sqlite_master").fetchall())
+        for sql in found.deferred:
+            # A person may have undone the operation that has created the table.
+            table = _INDEXED_TABLE.search(sql)
+            if sql not in existing.values() and (table is None or table[1] in existing):
+                schema_editor.execute(sql, None)
 
     def _guarded(self, operation: Operation) -> Operation:
         """Add an AliasGuard if the operation has the site's Python code, which can use any database."""
@@ -174,12 +191,12 @@ class Steps:
         is_open = connection.connection is not None and connection.connection.in_transaction
         needs_transaction = not is_atomic and not is_open and self._fits_transaction(self._operations[index])
         with transaction.atomic(connection.alias) if needs_transaction else nullcontext():
-            self._save(index, is_begun=True)
+            self._save(schema_editor, index, is_begun=True)
             try:
                 run(schema_editor)
             except RepeatedMigration as error:
                 if not (error.has_written or connection.in_atomic_block):
-                    self._save(index + 1 if self._is_backwards else index, is_begun=False)
+                    self._save(schema_editor, index + 1 if self._is_backwards else index, is_begun=False)
                 raise
             except Exception:
                 if is_atomic:
@@ -187,10 +204,10 @@ class Steps:
                 raise
             if not is_atomic:
                 run_deferred_sql(schema_editor)
-            self._save(index if self._is_backwards else index + 1, is_begun=False)
+            self._save(schema_editor, index if self._is_backwards else index + 1, is_begun=False)
 
     def _rescue_indexes(self, schema_editor: BaseDatabaseSchemaEditor) -> None:
-        """Create the deferred indexes if the site's code has committed their tables: the next run skips those."""
+        """Create the deferred indexes if the site's code has committed their tables: there may be no next run."""
         connection = self._connection
         if connection.connection is None or connection.connection.in_transaction:
             return
@@ -199,12 +216,13 @@ class Steps:
             if progress.read(connection).get(self._name) == self._stored:
                 run_deferred_sql(schema_editor)
 
-    def _save(self, count: int, *, is_begun: bool) -> None:
+    def _save(self, schema_editor: BaseDatabaseSchemaEditor, count: int, *, is_begun: bool) -> None:
         if not self._migration.atomic:
             self.check_unchanged()
         touched = count + 1 if is_begun else count
         digest = self._file_digest if self._is_backwards else self._digests[touched]
-        self._stored = Progress(count, is_begun, digest, self._is_backwards)
+        deferred = tuple(str(sql) for sql in schema_editor.deferred_sql)
+        self._stored = Progress(count, is_begun, digest, self._is_backwards, deferred)
         progress.save(self._connection, self._name, self._stored)
 
     def _fits_transaction(self, operation: Operation) -> bool:

@@ -110,6 +110,22 @@ def test_code_that_commits_loses_no_index(shop: MigratingSite, is_created_first:
     assert shop.sql("SELECT type FROM sqlite_master WHERE tbl_name = 'shop_book'") == ["table", "index"]
 
 
+@pytest.mark.parametrize("ends_by", ["os.kill(os.getpid(), 9)", "1 / 0"])
+@pytest.mark.parametrize("is_repeatable", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
+def test_the_next_run_has_all_indexes(shop: MigratingSite, ends_by: str, is_repeatable: bool) -> None:
+    fields = '[("id", models.AutoField(primary_key=True)), ("n", models.SlugField()), ("m", models.IntegerField())]'
+    book = f'm.CreateModel("Book", {fields}, options={{"unique_together": {{("n", "m")}}}})'
+    first_run = "not editor.connection.cursor().execute('SELECT 1 FROM shop_item WHERE price > 6').fetchall()"
+    code = FAILING_CODE.replace("1 / 0", f"import os; {first_run} and {ends_by}")
+    hints = {"litefs_repeatable": is_repeatable}
+    shop.write("shop.0002", f"{book}, m.RunPython(change, hints={hints})", "shop.0001", code=code, atomic=True)
+    shop.migrate_and_fail()
+    if not is_repeatable:
+        shop.manage(*record_command(shop.migrate_and_fail(), 2))
+    shop.migrate()
+    assert shop.sql("SELECT type FROM sqlite_master WHERE tbl_name = 'shop_book'") == ["table", "index", "index"]
+
+
 def test_a_table_is_rebuilt_under_its_name(shop: MigratingSite) -> None:
     """The old table has the name of the new one's index until it is deleted."""
     book = 'm.CreateModel("Book", [("id", models.AutoField(primary_key=True)), ("n", models.SlugField())])'
