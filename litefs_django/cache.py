@@ -78,7 +78,7 @@ class DatabaseCache(db.DatabaseCache):
         """Run set(), add() or touch(). As in Django, a failed write returns False, but a missing table is an error."""
         stored = self._encode(value)
         with connections[self._alias].cursor() as cursor:
-            is_full = self._count(cursor) > self._max_entries
+            self._run(cursor, "SELECT 1 FROM {} LIMIT 0")  # fails without the table
             try:
                 with self._lock(cursor, key) as exists:
                     expires = self._expiry(timeout)  # the wait for the lock does not count
@@ -89,7 +89,7 @@ class DatabaseCache(db.DatabaseCache):
                         sql = "UPDATE {} SET value = %s, expires = %s WHERE cache_key = %s"
                     else:  # fails if add() finds an entry
                         sql = "INSERT INTO {} (value, expires, cache_key) VALUES (%s, %s, %s)"
-                    if is_full and not exists:
+                    if not exists:
                         self._make_room(cursor)
                     self._run(cursor, sql, stored, expires, key)
             except DatabaseError:

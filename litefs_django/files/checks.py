@@ -18,6 +18,8 @@ from litefs_django.files.storage import DatabaseStorage, MissingURLPattern
 @register(Tags.urls)
 def check_url(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if pages with uploaded files would fail (W012)."""
+    if not getattr(settings, "ROOT_URLCONF", None):  # a project without pages
+        return []
     for alias in settings.STORAGES:
         try:
             backend = import_string(settings.STORAGES[alias]["BACKEND"])

@@ -27,7 +27,6 @@ Most rules come from a benchmark. DESIGN.md, "Admission", has the figures with a
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections import Counter, OrderedDict, defaultdict
@@ -37,6 +36,7 @@ from math import inf
 
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.server.pace import TURN, Pace
+from litefs_django.server.processors import count_processors
 from litefs_django.server.queues import Capacity, Queue
 from litefs_django.server.routes import PROBE, View
 from litefs_django.server.ticket import Ticket
@@ -61,7 +61,7 @@ _START_PAUSE = 0.002  # seconds before each start by the dispatcher, in which th
 _BACKLOG_INTERVAL = 0.02  # seconds between two checks for a backlog while the worker keeps up
 _CHEAP_COST = 0.005  # seconds of CPU time for a request, below which a view is cheap
 _AVERAGE_WEIGHT = 0.25  # of the newest request, in the moving averages of a view
-_PROCESSORS = os.cpu_count() or 1
+_PROCESSORS = count_processors()
 
 
 class Gate:

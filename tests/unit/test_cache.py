@@ -100,20 +100,22 @@ def test_a_full_cache_keeps_the_lock_that_add_asks_for() -> None:
     assert not cache.add("a", 2)
 
 
-def test_entries_are_counted_again_before_they_are_removed() -> None:
+def test_expired_entries_make_room_first() -> None:
     cache = make_cache(MAX_ENTRIES=5)
     cache.set_many(dict.fromkeys("abcd", 1))
     cache.set_many(dict.fromkeys("xy", 1), -5)
-    others = ["DELETE FROM counters WHERE cache_key > ':1:w'"]
-
-    def remove_expired_after_the_count(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
-        if others and "COUNT" not in sql:
-            connection.connection.execute(others.pop())
-        return execute(sql, *rest)
-
-    with connection.execute_wrapper(remove_expired_after_the_count):
-        cache.set("e", 1)
+    cache.set("e", 1)
     assert len(cache.get_many("abcde")) == 5
+
+
+@pytest.mark.parametrize(("options", "key"), [({}, "new"), ({"MAX_ENTRIES": 5}, "old")])
+def test_only_a_new_entry_under_a_limit_counts_the_table(options: dict[str, int], key: str) -> None:
+    cache = make_cache(**options)
+    cache.set("old", 1)
+    with CaptureQueriesContext(connection) as queries:
+        cache.set(key, 2)
+    assert not [query for query in queries if "COUNT" in query["sql"]]
+    assert cache.get(key) == 2
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -33,7 +33,9 @@ def disk_problems(name: str, free: int | None, wanted: int) -> Iterator[Problem]
     elif free < wanted:
         fix = (
             f"Have {formatted_size(wanted)} free: a migration or a new copy from the primary may need twice the "
-            "databases' size for as long as RETENTION. `du -xh / | sort -h | tail` lists the largest directories."
+            "databases' size for as long as RETENTION. LiteFS keeps each transaction that long, in "
+            "DATA_PATH/dbs/*/ltx. If many writes have filled the disk, lower RETENTION. `du -xh / | sort -h | tail` "
+            "lists the largest directories."
         )
         yield Rule.DISK_LOW.problem(f"{name}: the disk is nearly full ({space}).", name, fix)
 

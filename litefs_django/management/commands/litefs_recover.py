@@ -32,6 +32,7 @@ from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.log import logger
 from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.db.restoring import local_page_count, offering_moments, open_store
 from litefs_django.management import copying
@@ -336,9 +337,14 @@ def _wait_until_primary(database: DatabaseWrapper, unless: Callable[[], bool]) -
 
 def _has_tables(database: DatabaseWrapper) -> bool:
     """Return True if the database has tables. Wait while LiteFS is down: an unreadable database is not empty."""
+    logged = ""
     while True:
-        with suppress(OperationalError, MountError):
+        try:
             return copying.database_size(database) > 0
+        except (OperationalError, MountError) as error:
+            if str(error) != logged:
+                logged = str(error)
+                logger.warning("Waiting until %s can be read: %s", database.database_file.path.name, logged)
         database.close()
         time.sleep(_PAUSE)
 

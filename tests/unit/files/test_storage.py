@@ -17,6 +17,7 @@ from django.db import connection
 from django.db.models import Model
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
+from pytest_django import Settings
 
 from litefs_django.files.apps import FilesConfig
 from litefs_django.files.checks import check_url
@@ -201,6 +202,12 @@ def test_other_storages_do_not_stop_the_check(other: str) -> None:
     }
     with override_settings(STORAGES=storages, ROOT_URLCONF="tests.unit.urls"):
         assert [warning.id for warning in check_url(None)] == ["litefs_django.W012"]
+
+
+def test_the_check_accepts_a_project_without_urls(settings: Settings) -> None:
+    settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    del settings.ROOT_URLCONF
+    assert check_url(None) == []
 
 
 def test_router() -> None:

@@ -1,4 +1,4 @@
-"""Signals in litefs_recover. The downloads are fakes, because a real signal rarely comes after their last report."""
+"""Signals and waits in litefs_recover. The downloads are fakes: a real signal rarely comes after their last report."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from django.db import OperationalError
 
 from litefs_django.management.commands import litefs_recover
 from tests.support.plain import make_file
@@ -33,3 +34,13 @@ def test_a_signal_at_the_end_of_a_download(tmp_path: Path, monkeypatch: pytest.M
     command._moment = None
     with pytest.raises(KeyboardInterrupt):
         command._restore(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+
+
+def test_a_wait_for_the_database_names_its_reason(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    down = OperationalError("LiteFS is down.")
+    monkeypatch.setattr("litefs_django.management.copying.database_size", Mock(side_effect=[down, down, 4096]))
+    monkeypatch.setattr(litefs_recover, "_PAUSE", 0)
+    assert litefs_recover._has_tables(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+    assert caplog.messages == ["Waiting until db.sqlite3 can be read: LiteFS is down."]

@@ -1,0 +1,20 @@
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from litefs_django.server import processors
+
+
+@pytest.mark.parametrize(
+    ("limit", "count"),
+    [(None, 4), ("max 100000\n", 4), ("800000 100000\n", 4), ("150000 100000\n", 2), ("20000 100000\n", 1)],
+)
+def test_a_container_s_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str | None, count: int) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3})
+    monkeypatch.setattr(processors, "_LIMIT", tmp_path / "cpu.max")
+    if limit is not None:
+        (tmp_path / "cpu.max").write_text(limit)
+    assert processors.count_processors() == count
