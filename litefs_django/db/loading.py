@@ -78,7 +78,7 @@ def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
     if returns_rows:
         # The row of a log record needs no id.
         cursor.execute("SELECT NULL")
-    # Model.save() inserts the row, or fails, if its UPDATE finds none. It shows the count to nobody.
+    # Model.save() inserts the row, or fails, if its UPDATE finds none. Its caller never sees the count.
     is_saving = _find_frame({("django.db.models.base", "_do_update")}) is not None
     cursor.reset_rowcount(1 if is_saving else 0)
 

@@ -145,7 +145,7 @@ class LeaseProcess(RestartedProcess):
         if holder == name:
             return f"{name} is the primary now."
         if holder is not None:
-            raise SupervisorError(f"{holder} has become the primary meanwhile. Nothing was given up.")
+            raise SupervisorError(f"{holder} has become the primary first. Nothing was given up.")
         status = self.status()
         if status is None or status.leader is None:
             raise SupervisorError(f"The majority was lost, so {name} may yet become the primary. See litefs_status.")
