@@ -90,7 +90,9 @@ class _SyncProgress(Watch):
         # A node that the others refuse may have the data of another cluster.
         is_refused = status is not None and bool(status.refused)
         has_holder = status is not None and bool(status.left)
-        if is_refused or has_holder or not self._has_complete_copy() or is_primary_in_sight(self._config):
+        # No other node takes the role of a fixed primary, which only waits for its replicas, or has old data.
+        is_fixed = self._config.primary == self._config.name
+        if is_refused or has_holder or is_fixed or not self._has_complete_copy() or is_primary_in_sight(self._config):
             self.alone_since = math.inf
         else:
             self.alone_since = min(self.alone_since, time.monotonic())
