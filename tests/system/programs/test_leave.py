@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.management.commands import litefs_deploy
 from tests.benchmarks.postgresql import postgresql
 from tests.support.cluster import Cluster
@@ -58,8 +59,10 @@ import json, os
 from litefs_django.deploy.node_settings import configure_node
 from site_settings import *
 LITEFS_DEPLOY = {"DOMAINS": ["testserver"], "PUBLIC_UPLOADS": ["avatars/"]}
-configure_node(globals(), {"default": "db.sqlite3"})
 LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
+MEDIA_ROOT = os.environ["MEDIA_ROOT"]
+configure_node(globals(), {"default": "db.sqlite3"}, shares_media=True)
+LITEFS |= json.loads(os.environ["LITEFS_TEST_LITEFS"])
 del MIDDLEWARE[0]  # the nodes run no web server
 """
 MODELS = """
@@ -110,7 +113,7 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.core.management import call_command
 from helpers import *
-INVOICE = bytes(range(256)) * 5000  # several chunks
+INVOICE = bytes(range(256)) * 5000
 """
 FILL = """
 call_command("makemigrations", "shop")
@@ -204,7 +207,10 @@ def printed_rows(output: str) -> Any:
 
 def start(cluster: Cluster, project: Project) -> None:
     for node in cluster.nodes:
+        node.litefs["SHARED_DIRECTORIES"] = {MEDIA: str(node.media)}
+        node.member["URL"] = node.url  # shared directories require one
         node.environment |= {
+            "MEDIA_ROOT": str(node.media),
             "DJANGO_SETTINGS_MODULE": "node_settings",
             "PYTHONPATH": f"{project.path}:{ROOT}",
             "NODE": node.name,
