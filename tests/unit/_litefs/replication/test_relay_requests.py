@@ -265,4 +265,5 @@ async def test_other_control_requests_are_refused(line: bytes, tmp_path: Path) -
 
 def test_names_of_control_requests() -> None:
     """Supervisors of other releases send the same."""
-    assert {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"} == CONTROL_REQUESTS
+    expected = {"accept_data_loss", "check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
+    assert expected == CONTROL_REQUESTS
