@@ -69,11 +69,22 @@ def _carry_shared_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
     if upload_names.SHARED_TABLE not in sequences.tables(source) & sequences.tables(target):
         return
     files = "SELECT directory, substr(parent || '/' || name, 2) FROM litefs_entries WHERE content IS NOT NULL"
-    lacking = set(source.execute(files).fetchall()) - set(target.execute(files).fetchall())
+    copied = set(target.execute(files).fetchall())
+    _drop_unused_versions(target, copied)
+    lacking = set(source.execute(files).fetchall()) - copied
     marks = [(directory, upload_names.marker(name)) for directory, name in lacking]
     used = "SELECT directory, mark FROM litefs_marks WHERE mark LIKE %s"
     marks += source.execute(used, [f"{upload_names.DELETED}%"]).fetchall()
     target.executemany("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", marks)
+
+
+def _drop_unused_versions(target: sqlite3.Cursor, files: set[tuple[str, str]]) -> None:
+    """Let the next file of each free name get a new version. An undone upload may have had the present one."""
+    markers = {(directory, upload_names.marker(name)) for directory, name in files}
+    versions = "SELECT directory, mark FROM litefs_marks WHERE mark LIKE %s"
+    for directory, mark in target.execute(versions, [f"{upload_names.VERSION}%"]).fetchall():
+        if (directory, upload_names.parse_version(mark)[0]) not in markers:
+            target.execute("DELETE FROM litefs_marks WHERE directory = %s AND mark = %s", [directory, mark])
 
 
 @contextmanager

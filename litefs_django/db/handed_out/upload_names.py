@@ -9,6 +9,7 @@ from typing import Any
 from litefs_django.db.handed_out.sequences import tables
 
 DELETED = ".deleted/"  # begins the names of the empty files that mark a name as used
+VERSION = "version "  # begins a mark like "version .deleted/0a1b 1799177964000000000"
 FILES_TABLE = "litefs_files_mediafile"
 SHARED_TABLE = "litefs_marks"  # in the database of the shared directories
 WAITING_TABLE = "litefs_used_names"  # has the markers while FILES_TABLE does not exist
@@ -16,6 +17,22 @@ WAITING_TABLE = "litefs_used_names"  # has the markers while FILES_TABLE does no
 
 def marker(name: str) -> str:
     return DELETED + hashlib.sha256(str(name).encode()).hexdigest()[:32]
+
+
+def version_mark(marker: str, version: int) -> str:
+    """Return the mark of a shared directory that gives a name its version (files/DESIGN.md)."""
+    return f"{VERSION}{marker} {version}"
+
+
+def parse_version(mark: str) -> tuple[str, int]:
+    """Return the arguments of `version_mark`."""
+    marker, version = mark.removeprefix(VERSION).split()
+    return marker, int(version)
+
+
+def version_range(marker: str) -> tuple[str, str]:
+    """Return two texts between which each `version_mark` of this marker is sorted."""
+    return f"{VERSION}{marker} ", f"{VERSION}{marker}!"
 
 
 def read(cursor: Any) -> set[str]:
