@@ -243,6 +243,7 @@ class Job:
             error = Refused(_RIVAL.format(node=owner.rival, url=self._url))
         status = self._report.status
         status = replace(status, needs_decision=owner.rival is not None, unfinished_at=owner.mark.unfinished_at)
+        status = replace(status, copying_since=self._ownership.copying_since)
         if is_complete and not backup.needs_snapshot:
             status = replace(status, complete_at=second, stored=backup.last_txid, proved_at=owner.mark.proved_at)
         self._report.publish(status, error)
@@ -337,6 +338,10 @@ class _Ownership:
         """Start a run, unless one is running. A run that has raised Conflict stays the last, so a step finds it."""
         if self.last_run.done() and not self.last_run.exception():
             self.last_run = self._executor.submit(self._maintenance.run)
+
+    @property
+    def copying_since(self) -> float | None:
+        return self._maintenance.copying_since
 
     @property
     def has_failed(self) -> bool:

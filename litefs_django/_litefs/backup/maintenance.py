@@ -66,6 +66,7 @@ class Maintenance:
         self._snapshot_at: float | None = None  # Unix time; None until it is read from the storage
         self._is_deletion_due = False  # True from each daily or requested snapshot until the old files are deleted
         self._test_restore = _TestRestore(backup)
+        self.copying_since: float | None = None  # Unix time, while the first snapshot of a new backup is being stored
         merger = Merger(backup)
         # The tasks run in this order. One with the interval 0 decides itself whether it is due.
         self._tasks = [
@@ -123,7 +124,12 @@ class Maintenance:
             return
         # If the bucket deletes files by their age, an unchanged database needs a new copy, too.
         if backup.needs_snapshot or backup.last_txid > backup.base or self._keep == math.inf:
-            self._store_snapshot()
+            # A backup that has passed a test is not new. If it needs a snapshot, it has a gap.
+            self.copying_since = None if self._owner.mark.proved_at else now
+            try:
+                self._store_snapshot()
+            finally:
+                self.copying_since = None
         self._snapshot_at = time.time()
         self._is_deletion_due = True
 

@@ -36,6 +36,7 @@ class BackupStatus:
     - `error_since`: when the errors began; None without one
     - `needs_decision`: True if the error lasts until an admin acts
     - `unfinished_at`: when an upload was last cut off
+    - `copying_since`: when the running attempt to store the backup's first snapshot began; None without one
     """
 
     complete_at: float | None = None
@@ -45,6 +46,7 @@ class BackupStatus:
     error_since: float | None = None
     needs_decision: bool = False
     unfinished_at: float | None = None
+    copying_since: float | None = None
 
 
 def is_recent_upload(unfinished_at: float | None) -> bool:

@@ -25,6 +25,7 @@ class BackupReport:
     """State of one database's backup, which `node` writes.
 
     - `behind`: seconds since the backup last had all transactions, without the time in which the site was off
+    - `copying_for`: the part of `behind` in which the first snapshot has been on its way without an error
     - `tested_at`: when it was last restored as a test; None if it never was
     - `untested_for`: seconds since then, or for which the site has run without a test
     - `error`: why transactions cannot be stored, or the last test failed; otherwise ""
@@ -39,11 +40,17 @@ class BackupReport:
     behind: float
     tested_at: datetime | None
     untested_for: float
+    copying_for: float = 0.0
     error: str = ""
     failing_for: float = 0.0
     needs_decision: bool = False
     has_unfinished_upload: bool = False
     is_left_out: bool = False
+
+    @property
+    def delay(self) -> float:
+        """Seconds for which the backup has been late. The first copy of a large database may take any time."""
+        return self.behind - self.copying_for
 
 
 def backup_reports(facts: Facts) -> Iterator[BackupReport]:
@@ -93,13 +100,16 @@ def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime
     delays = longest(counts).limited_by(status, now)
     behind = min(since(status.complete_at), uptime)  # the file may be older than this litefs_run
     failing_for = min(since(status.error_since), uptime)
+    since_test = since(status.proved_at) if status.proved_at else 0.0  # a database can be much younger than its node
+    is_copying = status.copying_since is not None and not status.error
     return BackupReport(
         database=database,
         node=node,
         behind=max(behind, delays.behind),
+        copying_for=min(since(status.copying_since), uptime) if is_copying else 0.0,
         tested_at=datetime.fromtimestamp(status.proved_at, UTC) if status.proved_at else None,
         # A new primary learns of earlier tests when it has stored something.
-        untested_for=0.0 if status.stored is None else max(since(status.proved_at), delays.untested),
+        untested_for=0.0 if status.stored is None else max(since_test, delays.untested),
         error=status.error,
         failing_for=max(failing_for, delays.failing) if status.error else 0.0,
         needs_decision=status.needs_decision,
@@ -119,7 +129,7 @@ def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
 
 def problem_age(reports: Iterable[BackupReport]) -> float:
     """Return how long a late or failing backup has been a problem, in seconds."""
-    durations = (max(report.behind, report.failing_for) for report in reports if not report.is_left_out)
+    durations = (max(report.delay, report.failing_for) for report in reports if not report.is_left_out)
     return max(0.0, max(durations, default=0.0) - _PATIENCE)
 
 
@@ -132,8 +142,8 @@ def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
             yield Rule.NOT_BACKED_UP.problem(message, report.node)
         elif report.needs_decision:
             yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
-        elif report.behind > _PATIENCE:
-            why = f": {reason}" if report.error else ". This is normal for the first copy of a large database"
+        elif report.delay > _PATIENCE:
+            why = f": {reason}" if report.error else ""
             message = f"{backup} is {formatted_duration(report.behind)} behind{why}. {fix}"
             yield Rule.BACKUP_FAILS.problem(message.strip())
         elif report.failing_for > _PATIENCE:

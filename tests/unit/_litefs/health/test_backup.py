@@ -17,6 +17,7 @@ from litefs_django._litefs.health.backup import (
     backup_problems,
     backup_reports,
     formatted_duration,
+    problem_age,
 )
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.storage_errors import explain
@@ -58,9 +59,29 @@ def test_report_of_this_node(tmp_path: Path) -> None:
     file.write()
     (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path))
     assert report.behind == pytest.approx(5, abs=1)
-    assert report.untested_for == 1000
     (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path), uptime=2.0)
     assert report.behind == 2  # the file is older than this litefs_run
+
+
+@pytest.mark.parametrize(
+    ("attempt", "error", "age"),
+    [(995, "", None), (995, "Reason.", 940), (100, "", 840), (None, "", 940)],
+    ids=["running", "failing", "restarted", "not begun"],
+)
+def test_the_first_copy_may_take_long(tmp_path: Path, attempt: int | None, error: str, age: int | None) -> None:
+    now = time.time()
+    status = BackupStatus(error=error, copying_since=None if attempt is None else now - attempt)
+    (report,) = reports(tmp_path, node="a", time=now, backup={"db": asdict(status)})
+    assert report.behind == 1000
+    assert len(list(backup_problems([report]))) == (age is not None)
+    assert problem_age([report]) == pytest.approx(age or 0)
+
+
+@pytest.mark.parametrize(("counted", "problems"), [(5.0, []), (9 * DAY, ["backup-untested"])])
+def test_a_new_backup_on_an_old_node_is_not_overdue(tmp_path: Path, counted: float, problems: list[str]) -> None:
+    backup = {"db": asdict(BackupStatus(time.time(), 7))}
+    found = reports(tmp_path, node="a", uptime=30 * DAY, backup=backup, backup_delays={"db": {"untested": counted}})
+    assert [problem.id for problem in backup_problems(found)] == problems
 
 
 def test_added_databases(tmp_path: Path) -> None:
@@ -104,7 +125,7 @@ def test_unknown_state(tmp_path: Path, answer: dict[str, Any]) -> None:
         ({"error": "Reason.", "failing_for": 30.0, "behind": 30.0}, None),
         ({"error": "Reason.", "failing_for": 300.0, "behind": 301.0}, "The backup of db is 5 minutes behind: Reason."),
         ({"error": "NoSuchBucket", "behind": 61.0}, "The backup of db is 1 minute behind: the bucket does not exist. "),
-        ({"behind": 61.0}, "The backup of db is 1 minute behind. "),
+        ({"behind": 61.0}, "The backup of db is 1 minute behind."),
         (
             {"error": "The test restore failed: x.", "failing_for": 61.0},
             "The backup of db: The test restore failed: x.",
