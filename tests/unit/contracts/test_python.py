@@ -89,6 +89,19 @@ thread.join()
     assert run(program, tmp_path) == ["0.001", "1", "IndexError"]
 
 
+@covers("sys.excepthook")
+def test_the_hook_gets_the_error_that_ends_a_program(tmp_path: Path) -> None:
+    program = """
+import os, sys
+def hook(kind, error, traceback):
+    print(kind.__name__, flush=True)
+    os._exit(0)
+sys.excepthook = hook
+[].pop()
+"""
+    assert run(program, tmp_path) == ["IndexError"]
+
+
 @covers("os.stat")
 def test_checks_for_a_file_call_stat(tmp_path: Path) -> None:
     with patch.object(os, "stat", side_effect=FileNotFoundError):

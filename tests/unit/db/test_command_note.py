@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import sys
 import weakref
 from unittest.mock import patch
 
@@ -12,6 +13,11 @@ from litefs_django.db.command_note import add_command_note, format_note
 from litefs_django.exceptions import NotPrimaryError
 
 THIS, PRIMARY = Node(name="web2", address="10.0.0.2"), Node(name="web1", address="10.0.0.1")
+
+
+@pytest.fixture(autouse=True)
+def plain_hook(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
 
 
 @pytest.mark.parametrize(
@@ -58,6 +64,34 @@ def test_only_a_command_gets_a_note(primary: Node | None, notes: int) -> None:
     with patch.object(connections, "close_all"):
         Command(error).run_from_argv(["manage.py", "x"])
     assert len(getattr(error, "__notes__", ())) == notes
+
+
+@pytest.mark.parametrize(
+    ("primary", "options", "is_other_error", "line_count"),
+    [(PRIMARY, [], False, 2), (None, [], False, 1), (PRIMARY, ["--traceback"], False, None), (PRIMARY, [], True, None)],
+)
+def test_only_this_error_has_no_traceback(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    primary: Node | None,
+    options: list[str],
+    is_other_error: bool,
+    line_count: int | None,
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["manage.py", "x", *options])
+    refusal = NotPrimaryError("It cannot be written.", "default", THIS, primary)
+    with patch.object(connections, "close_all"):
+        Command(refusal).run_from_argv(sys.argv)
+    with pytest.raises((KeyError, NotPrimaryError)) as caught:
+        raise KeyError if is_other_error else refusal from ValueError("the cause")
+    sys.excepthook(caught.type, caught.value, caught.tb)
+    printed = capsys.readouterr().err
+    if line_count is None:
+        assert "Traceback" in printed
+        assert "the cause" in printed
+    else:
+        assert len(printed.splitlines()) == line_count
+        assert "NotPrimaryError: It cannot be written." in printed
 
 
 def test_the_callers_variables_are_freed_at_once() -> None:
