@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import django
 from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles import finders
@@ -16,12 +17,16 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.urls import get_resolver
 from django.utils._os import safe_join
-from django.utils.deprecation import MiddlewareMixin
 from django.views.static import serve
 
 from litefs_django import conf
 from litefs_django.deploy.on_machine.application import import_application
 from litefs_django.deploy.on_machine.site_log import print_warnings
+
+if TYPE_CHECKING or django.VERSION < (6, 2):
+    from django.utils.deprecation import MiddlewareMixin
+else:
+    from django.middleware import MiddlewareMixin
 
 
 def migrate() -> None:

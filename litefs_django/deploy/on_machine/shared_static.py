@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import django
 from django.conf import settings
 from django.core.exceptions import MiddlewareNotUsed
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
-from django.utils.deprecation import MiddlewareMixin
 from django.views.static import serve
 
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
+
+if TYPE_CHECKING or django.VERSION < (6, 2):
+    from django.utils.deprecation import MiddlewareMixin
+else:
+    from django.middleware import MiddlewareMixin
 
 
 class SharedStaticFiles(MiddlewareMixin):

@@ -28,9 +28,9 @@ from django.http import Http404, HttpRequest, HttpResponse, JsonResponse, QueryD
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
 from django.urls import path
-from django.utils.deprecation import MiddlewareMixin
 from django.views.decorators.csrf import csrf_exempt
 
+from tests.support.project.compatibility import MiddlewareMixin
 from tests.support.project.models import Tag
 
 _variable = Counter[str]()

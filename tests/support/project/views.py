@@ -26,7 +26,6 @@ from django.http.response import HttpResponseBase
 from django.template import engines
 from django.template.response import TemplateResponse
 from django.utils.decorators import sync_and_async_middleware
-from django.utils.deprecation import MiddlewareMixin
 from django.utils.functional import SimpleLazyObject
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
@@ -34,6 +33,7 @@ from django.views.decorators.csrf import csrf_exempt
 from litefs_django import NotPrimaryError, conf
 from litefs_django.decorators import handles_not_primary, writes
 from litefs_django.files.storage import DatabaseStorage
+from tests.support.project.compatibility import MiddlewareMixin
 from tests.support.project.models import Author
 
 happened = Signal()
