@@ -293,6 +293,13 @@ class LiteFSClient:
             raise LiteFSApiError(f"{self.base_url}{path} sent an answer that is not from LiteFS v0.5.14.") from error
 
 
+def shows_other_secret(error: BaseException | None) -> bool:
+    """Return True if this error of a connection means that the two nodes have no SECRET in common."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_code not in _CLOCK_ERRORS
+    return getattr(error, "reason", None) == ACCESS_DENIED
+
+
 def _positions(store: Any) -> dict[str, Position]:
     positions = {
         _typed(name, str): Position.parse(f"{database['txid']}/{database['checksum']}")

@@ -14,7 +14,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, SettingProblem
 from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django._litefs.peers.identity import Identity
-from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, RelayEndpoint
+from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, RelayEndpoint, shows_other_secret
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -95,13 +95,14 @@ class NodeReport:
     """State of a node. Without an answer, `info` is None and `error` is the reason.
 
     `lag` is in seconds, None if the node has never been in sync. `is_down` is True if its machine has answered that
-    LiteFS is not running, `has_timed_out` if it may only be busy.
+    LiteFS is not running, `has_timed_out` if it may only be busy, `has_other_secret` if SECRET differs there.
     """
 
     name: str
     error: str = ""
     is_down: bool = False
     has_timed_out: bool = False
+    has_other_secret: bool = False
     info: NodeInfo | None = None
     lag: float | None = None
     positions: Mapping[str, Position] = field(default_factory=dict)
@@ -140,7 +141,13 @@ def _reports(
             # This node's own URL has port 0 while litefs_run is not running.
             is_down = isinstance(error.__cause__, _NOT_RUNNING) or peers.urls[name].endswith(":0")
             has_timed_out = isinstance(error.__cause__, TimeoutError)
-            return NodeReport(name=name, error=str(error), is_down=is_down, has_timed_out=has_timed_out)
+            return NodeReport(
+                name=name,
+                error=str(error),
+                is_down=is_down,
+                has_timed_out=has_timed_out,
+                has_other_secret=shows_other_secret(error.__cause__),
+            )
 
     # The client's timeout does not cover DNS lookups, which can take 30 s (resolv.conf(5)).
     found = call_for_each(names, report, timeout)

@@ -16,7 +16,7 @@ from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_node
 from litefs_django._litefs.peers.identity import API, CONTROL
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, RelayEndpoint
-from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.peers.peers import Peers, ask_all_nodes
 from litefs_django._litefs.replication.relay import CONTROL_REQUESTS
 from litefs_django._litefs.supervisor.processes.first_sync import describe_no_primary
 from tests.support.machine import SECRET
@@ -186,6 +186,8 @@ async def test_error_names_another_secret() -> None:
         awaited = await asyncio.to_thread(describe_no_primary, nodes, ["web2"], {})
         assert awaited.startswith("a primary (web2: https://")
         assert awaited.endswith(" is different there. Set the same value on all nodes)")
+        (report,) = await asyncio.to_thread(ask_all_nodes, nodes, ["web2"])
+        assert report.has_other_secret
 
 
 async def test_error_for_an_unknown_node() -> None:
