@@ -44,6 +44,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
     cluster = litefs.read(ClusterConfig, {"this_name": socket.gethostname()})
     nodes = _read_nodes(litefs, cluster["this_name"])
     is_listed = isinstance(raw, Mapping) and "NODES" in raw
+    is_named = isinstance(raw, Mapping) and "NODE" in raw
     defaults: dict[str, object] = {
         "run_path": None,  # it depends on MOUNT_PATH, and is filled in below
         "leader_election": "raft" if is_listed and cluster["primary"] is None else "static",
@@ -61,7 +62,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
         found["run_path"] = Path("/run/litefs_django") / digest
     settings = LiteFSSettings(
-        cluster=ClusterConfig(nodes=nodes, is_listed=is_listed, **cluster),
+        cluster=ClusterConfig(nodes=nodes, is_listed=is_listed, is_named=is_named, **cluster),
         databases=_read_databases(databases, found["mount_path"], problems),
         metrics=metrics,
         alerts=alerts,

@@ -99,6 +99,12 @@ def seconds_or_unlimited(*, least: float = 0) -> Callable[[object], float]:
     return lambda value: math.inf if value is None else seconds(least=least)(value)
 
 
+def program(value: object) -> str:
+    if not isinstance(value, (str, Path)):
+        raise TypeError("is not a str or pathlib.Path")
+    return text(str(value))
+
+
 def directory(value: object) -> Path:
     if not isinstance(value, (str, Path)):
         raise TypeError("is not a str or pathlib.Path")

@@ -73,12 +73,18 @@ def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> 
 
 
 def check_unlisted(settings: LiteFSSettings) -> None:
-    """Raise SupervisorError if this node has had others: they would return without what it writes alone."""
+    """Raise SupervisorError if this node has had others, or seems to have some. They would lack what it writes."""
     directory = settings.data_path / RAFT_DIRECTORY
     if exists(directory / RAFT_FILE) and RaftFile(directory).record.member_list.names != (settings.cluster.this_name,):
         raise SupervisorError(
             f'LITEFS["NODES"] is missing, but {settings.data_path} belongs to a cluster. List its nodes. If the others '
             f"are gone for good, list only this one and use --bootstrap, or remove {directory}."
+        )
+    if settings.cluster.is_named or settings.has_other_nodes:
+        key = "NODE" if settings.cluster.is_named else "FORWARDING"
+        raise SupervisorError(
+            f'LITEFS["NODES"] is missing, but LITEFS["{key}"] is set. Each machine would be a separate primary, with '
+            f'its own data. List the nodes. If the site has only this machine, remove "{key}".'
         )
 
 

@@ -137,9 +137,13 @@ def test_a_single_node_needs_no_setting_and_grows_to_three(make_cluster: MakeClu
     cluster = make_cluster(server="gunicorn")
     first = cluster.nodes[2]
     listed = first.litefs
+    django = first.django
+    first.litefs = {key: listed[key] for key in ("BINARY", "MOUNT_PATH", "DATA_PATH", "RUN_PATH", "NODE")}
+    assert 'LITEFS["NODES"] is missing, but LITEFS["NODE"] is set.' in refusal(first)
     names = []
     for host in ("before", "after"):
-        first.litefs = {key: listed[key] for key in ("BINARY", "MOUNT_PATH", "DATA_PATH", "RUN_PATH")} | {"NODE": host}
+        first.litefs = {key: listed[key] for key in ("BINARY", "MOUNT_PATH", "DATA_PATH", "RUN_PATH")}
+        first.django = django | {"HOST_NAME": host}
         first.start_and_wait()
         first.succeed("migrate", "--run-syncdb")
         names.append(Visitor().write(first).name)
@@ -163,4 +167,4 @@ def test_a_node_does_not_run_alone_without_its_nodes(start_cluster: MakeCluster,
     node = start_cluster(2, election=election, tables=False).primary
     assert node.stop() == 0
     alone = Node({"BINARY": node.litefs["BINARY"], "NODE": node.name}, node.directory)
-    assert 'LITEFS["NODES"] is missing, but' in refusal(alone)
+    assert "belongs to a cluster" in refusal(alone)

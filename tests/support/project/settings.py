@@ -20,6 +20,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import socket
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,8 @@ if "LITEFS_TEST_SESSION" in os.environ:
 LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
 _changes = json.loads(os.environ.get("LITEFS_TEST_SETTINGS", "{}").replace("{node}", LITEFS.get("NODE", "")))
 _pages = _changes.pop("PAGES", None)
+if _host_name := _changes.pop("HOST_NAME", None):
+    socket.gethostname = lambda: _host_name
 
 
 def _has_reads_setting() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
 import threading
 import time
@@ -32,7 +33,7 @@ def tag(request: HttpRequest) -> JsonResponse:
     """Create a tag. Names are not unique, so that duplicate writes are visible."""
     _call_service(request)
     Tag.objects.create(name=request.GET["name"])
-    return JsonResponse({"node": settings.LITEFS["NODE"]})
+    return JsonResponse({"node": _node_name()})
 
 
 @csrf_exempt
@@ -88,9 +89,13 @@ def _answer(value: int, session: int) -> JsonResponse:
     return JsonResponse({**_server(), "value": value, "session": session})
 
 
+def _node_name() -> str:
+    return str(settings.LITEFS.get("NODE") or socket.gethostname())
+
+
 def _server() -> dict[str, object]:
     return {
-        "node": settings.LITEFS["NODE"],
+        "node": _node_name(),
         "thread": f"{os.getpid()}/{threading.get_native_id()}",
         "package": litefs_django.__path__[0],
     }

@@ -339,3 +339,7 @@ def test_missing_and_misspelt_keys(raw: dict[str, Any], data: st.DataObject) -> 
     misspelt = missing[:-1] + "X"
     section[misspelt] = value
     assert {problem.setting for problem in problems(raw)} == {f'{path}["{missing}"]', f'{path}["{misspelt}"]'}
+
+
+def test_binary_may_be_a_path() -> None:
+    assert parse_settings({"BINARY": Path("/opt/litefs")}, {}).binary == "/opt/litefs"
