@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings
-from litefs_django._litefs.health.deploy_commands import CHECK, REGAIN_MAJORITY, STOP_OTHER, with_command
+from litefs_django._litefs.health.deploy_commands import CHECK, DEPLOY, REGAIN_MAJORITY, STOP_OTHER, with_command
 from litefs_django._litefs.health.rules import REPLACE_FIXED_PRIMARY, Problem, Rule
 from litefs_django._litefs.peers.peers import NodeReport
 
@@ -17,6 +17,7 @@ _NO_MAJORITY = (
     "A majority of nodes must be up and connected on RELAY_PORT, and one of them must have the newest data. Until "
     "then, the site is read-only, and pages may show old data."
 )
+_SET_SECRET = 'Give all nodes the same LITEFS["SECRET"], and restart litefs_run on each one that you change.'
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
     "static": (f'Start the node in LITEFS["PRIMARY"]. If its data is lost for good, {REPLACE_FIXED_PRIMARY}', None),
     "raft": (_NO_MAJORITY, REGAIN_MAJORITY),
@@ -27,7 +28,8 @@ def replication_problems(facts: Facts) -> Iterator[Problem]:
     reports = facts.reports
     for report in reports:
         if report.info is None:
-            yield Rule.NODE_DOWN.problem(f"{report.name}: {report.error}", report.name)
+            fix = with_command(_SET_SECRET, DEPLOY) if report.has_other_secret else ""
+            yield Rule.NODE_DOWN.problem(f"{report.name}: {report.error}", report.name, fix)
     cluster_ids = sorted({report.info.cluster_id for report in reports if report.info and report.info.cluster_id})
     if len(cluster_ids) > 1:
         yield Rule.TWO_CLUSTERS.problem(

@@ -142,8 +142,6 @@ class Command(LiteFSCommand):
             found = [*run_checks(tags=[TAG]), *check_volume(), *check_apparmor()]
         # `prepare` reports E009, together with all else that this machine lacks.
         found = [message for message in found if message.id != "litefs_django.E009"]
-        if settings.has_other_nodes and not settings.cluster.is_listed:
-            self._report('WARNING: LITEFS["NODES"] is missing, so this machine runs alone, and replicates nothing.')
         is_cluster = len(settings.cluster.data_nodes) > 1
         if not settings.databases or (is_cluster and "default" in other_sqlite_files()):
             # The node would look healthy, and not replicate the site's data.

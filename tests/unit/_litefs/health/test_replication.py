@@ -173,3 +173,11 @@ def test_all_reasons_are_reported() -> None:
 def test_deleted_database() -> None:
     (reason,) = reasons(replace(PRIMARY, positions={"db": Position(11, "8000000000000000")}))
     assert reason.startswith("db does not exist")
+
+
+@pytest.mark.parametrize("has_other_secret", [False, True])
+def test_a_node_with_another_secret_needs_no_start(has_other_secret: bool) -> None:
+    reports = [PRIMARY, REPLICA, replace(DOWN, has_other_secret=has_other_secret)]
+    (problem,) = replication_problems(Facts(parse_settings({}, {"db": "db"}), reports))
+    assert ('LITEFS["SECRET"]' in problem.hint) is has_other_secret
+    assert ("is on and reachable" in problem.hint) is not has_other_secret
