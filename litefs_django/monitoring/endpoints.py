@@ -91,8 +91,22 @@ def _run_check(request: HttpRequest, name: str) -> HttpResponse:
     if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240
         return HttpResponse(status=200 if health_checks.is_ready(settings, max_lag) else 503)
     status, reason = health_checks.run_check(settings, name, max_lag)
+    if _may_be_visitor(request, settings):
+        return JsonResponse({name: not reason}, status=503 if reason else 200)
     content = {"node": status.name, "role": status.role, "primary": status.primary, "lag": status.lag, "reason": reason}
     return JsonResponse(content, status=503 if reason else 200)
+
+
+def _may_be_visitor(request: HttpRequest, settings: LiteFSSettings) -> bool:
+    """Return True if the request has passed a proxy, or comes from a public address that is not a node's."""
+    if any(header in request.headers for header in _PROXY_HEADERS):
+        return True
+    address = _parse_address(request.META.get("REMOTE_ADDR") or "")
+    return address is not None and address.is_global and not _is_of_node(address, settings)
+
+
+def _is_of_node(address: ipaddress.IPv4Address | ipaddress.IPv6Address, settings: LiteFSSettings) -> bool:
+    return address in (_parse_address(each.address) for each in settings.cluster.nodes)
 
 
 def _read_lag(request: HttpRequest, allowed: tuple[str, ...]) -> float | None:
@@ -129,7 +143,7 @@ def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
     if settings.metrics.addresses is not None:
         is_allowed = any(address in network for network in settings.metrics.addresses)
     else:
-        is_allowed = address.is_loopback or address in (_parse_address(each.address) for each in settings.cluster.nodes)
+        is_allowed = address.is_loopback or _is_of_node(address, settings)
     return "" if is_allowed else f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
 
 

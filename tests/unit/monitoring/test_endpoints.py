@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from typing import Any
 
@@ -47,6 +48,30 @@ def test_a_node_in_an_outage_is_not_serving(
     endpoint = find_endpoint(RequestFactory().get("/litefs/serving"))
     assert endpoint is not None
     assert endpoint().status_code == status
+
+
+@pytest.mark.parametrize("check", ["primary", "replica", "readiness", "liveness"])
+@pytest.mark.parametrize(
+    ("client", "is_visitor"),
+    [
+        ({"REMOTE_ADDR": "127.0.0.1"}, False),
+        ({"REMOTE_ADDR": "10.0.0.9"}, False),
+        ({"REMOTE_ADDR": "2a00::1"}, False),  # a node
+        ({"REMOTE_ADDR": "2a00::2"}, True),
+        ({"REMOTE_ADDR": "127.0.0.1", "HTTP_X_FORWARDED_PROTO": "https"}, True),
+    ],
+)
+def test_visitors_get_no_names_or_reasons(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch, check: str, client: dict[str, Any], is_visitor: bool
+) -> None:
+    configure({"NODE": "a", "NODES": {"a": {"ADDRESS": "2a00::1"}}})
+    monkeypatch.setattr("litefs_django.monitoring.health_checks.run_check", lambda *arguments: (EMPTY, "Reason."))
+    endpoint = find_endpoint(RequestFactory().get(f"/litefs/{check}", **client))
+    assert endpoint is not None
+    response = endpoint()
+    assert response.status_code == 503
+    details = {"node": "a", "role": "replica", "primary": None, "lag": None, "reason": "Reason."}
+    assert json.loads(response.content) == ({check: False} if is_visitor else details)
 
 
 def test_metrics_are_optional(configure: Configure) -> None:
