@@ -13,6 +13,9 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand
 from django.db.utils import OperationalError
 
+from litefs_django import conf
+from litefs_django._litefs.system import skipped_writes
+from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.log import logger
 from litefs_django.exceptions import NotPrimaryError
 
@@ -67,7 +70,8 @@ if hasattr(os, "register_at_fork"):  # Windows imports this module, too
 def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
     """Give the cursor the result of a write that a replica skips. Each process of the primary makes the same one."""
     returns_rows = " RETURNING " in sql.upper()
-    if returns_rows and _find_frame({("logging", "callHandlers")}) is None:
+    is_logging = _find_frame({("logging", "callHandlers")}) is not None
+    if returns_rows and not is_logging:
         message = (
             f"{error} The site adds a row at import or in ready(), so it cannot start on a replica. Move that code "
             "into a migration, or into a receiver of post_migrate."
@@ -75,6 +79,8 @@ def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
         # After a NotPrimaryError, manage.py would advise to run the command on the primary.
         raise OperationalError(message) from error.__cause__
     _warn_once(error.alias, sql)
+    if is_supervised() and not is_logging:
+        skipped_writes.note(conf.get_settings().run_path)
     if returns_rows:
         # The row of a log record needs no id.
         cursor.execute("SELECT NULL")

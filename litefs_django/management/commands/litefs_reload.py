@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import traceback
+from argparse import SUPPRESS
 
 from django.conf import settings
-from django.core.management.base import CommandError
+from django.core.management.base import CommandError, CommandParser
 from django.core.servers.basehttp import get_internal_wsgi_application
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
@@ -20,7 +21,14 @@ _TIMEOUT = 10.0  # seconds
 class Command(LiteFSCommand):
     help = "Loads the project for a trial. If that works, reloads this node's server and its --on-primary commands."
 
-    def handle(self, **options: object) -> None:
+    def add_arguments(self, parser: CommandParser) -> None:
+        # For the supervisor of a new primary, whose server has skipped writes while it loaded.
+        parser.add_argument("--only-load", action="store_true", help=SUPPRESS)
+
+    def handle(self, *, only_load: bool, **options: object) -> None:
+        if only_load:
+            _load_project()
+            return
         configured = require_supervised_settings()
         try:
             _load_project()

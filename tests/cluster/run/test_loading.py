@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.connections import run_python
 from tests.support.fixtures import MakeCluster
 
 MODULES = {
@@ -55,3 +56,35 @@ def test_queries_at_import_and_in_ready(start_cluster: MakeCluster, tmp_path: Pa
     primary.succeed("litefs_import", "default", str(tmp_path / "copy"), "--noinput")
     cluster.wait_equal()
     assert "Healthy" in replica.succeed("litefs_status")
+
+
+RENAMING = """
+from django.apps import AppConfig
+
+class Config(AppConfig):
+    name = "renaming"
+
+    def ready(self):
+        from tests.support.project.models import Tag
+        Tag.objects.filter(name="first").update(name="renamed")
+"""
+
+
+@pytest.mark.exhaustive
+def test_a_new_primary_makes_the_skipped_writes(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    """In a rolling update, no server of the new release starts on a primary."""
+    cluster = start_cluster(server="gunicorn")
+    replica = cluster.replica
+    run_python(cluster.primary, "from tests.support.project.models import Tag; Tag.objects.create(name='first')")
+    (tmp_path / "release/renaming").mkdir(parents=True)
+    (tmp_path / "release/renaming/__init__.py").touch()
+    (tmp_path / "release/renaming/apps.py").write_text(RENAMING)
+    replica.stop()
+    replica.install(tmp_path / "release")
+    replica.django = replica.django | {"MORE_APPS": ["renaming"]}
+    replica.start_and_wait()
+    assert replica.tags() == ["first"]
+    cluster.wait_voting()
+    cluster.primary.succeed("litefs_promote", replica.name)
+    replica.wait_for(lambda: replica.tags() == ["renamed"], "the write is made")
+    assert len(replica.found("loading the site once more")) == 1

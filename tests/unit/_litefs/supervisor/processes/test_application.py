@@ -1,4 +1,4 @@
-"""A former primary replaces its server's workers. The server is a process with gunicorn's name or another one."""
+"""The server after a change of its node's role. It is a process with gunicorn's name or another one."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from unittest.mock import Mock, call
 
 import pytest
 
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.system import skipped_writes
 
 
 @contextmanager
@@ -64,3 +66,22 @@ def test_only_a_server_that_survives_the_signal_gets_it(name: str, has_handler: 
 def test_not_on_a_node_that_stops() -> None:
     with running("gunicorn") as server:
         assert count_signals(server, ["web1", "web2"], is_stopping=True) == [0, 0]
+
+
+def test_skipped_writes_are_repeated_once_on_the_primary(tmp_path: Path) -> None:
+    children, litefs = Mock(), Mock()
+    application = ApplicationProcess(Mock(run_path=tmp_path, reload=("reload",)), children, litefs)
+    application.child = Mock()
+    application.child.name = "app"
+
+    def count_loads(*, is_primary: bool = True, is_loading: bool = False, is_stopping: bool = False) -> int:
+        litefs.mount_report.is_primary = is_primary
+        children.start.return_value.is_running = is_loading
+        application.repeat_skipped_writes(is_stopping=is_stopping)
+        return int(children.start.call_count)
+
+    assert count_loads() == 0
+    skipped_writes.note(tmp_path)
+    assert [count_loads(is_primary=False), count_loads(is_stopping=True), count_loads(), count_loads()] == [0, 0, 1, 1]
+    skipped_writes.note(tmp_path)  # the node has lost its role during the load
+    assert [count_loads(is_loading=True), count_loads()] == [1, 2]
