@@ -32,6 +32,7 @@ from litefs_django.checks.base import (
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.db.backends.sqlite3.base import validate_options
 from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
+from litefs_django.db.disabled_node import ENABLE_HINT, describe_replacement
 
 
 @check("settings", conf.is_enabled)
@@ -82,22 +83,17 @@ def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
     """
     if conf.is_test_run():
         return
-    hint = 'On a node, LITEFS["ENABLED"] must be True. If it is "not DEBUG", set DEBUG = False.'
     if name := _listed_name():
         yield Warning(
             f'This machine is {name!r} of LITEFS["NODES"], but LITEFS["ENABLED"] is False. So it uses a database of '
             "its own, which the other nodes never see.",
-            hint=f'{hint} On a development computer, LITEFS["NODE"] must not name a node.',
+            hint=f'{ENABLE_HINT} On a development computer, LITEFS["NODE"] must not name a node.',
             id="litefs_django.W130",
         )
         return
-    for alias, path in conf.files_on_mounts(conf.databases()).items():
-        yield Warning(
-            f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this machine uses '
-            f"{str(conf.plain_file_path(path))!r} as a plain SQLite file.",
-            hint=hint,
-            id="litefs_django.W025",
-        )
+    for alias, database in conf.databases().items():
+        if message := describe_replacement(alias, database):
+            yield Warning(message, hint=ENABLE_HINT, id="litefs_django.W025")
 
 
 def _listed_name() -> str:

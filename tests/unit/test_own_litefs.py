@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sqlite3
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.db import connections
 
 from litefs_django import NodeStatus, conf
 from litefs_django._litefs.config import own_litefs
@@ -86,3 +89,26 @@ def test_disabled_on_a_node(mount: Path, settings: Any, monkeypatch: pytest.Monk
     assert "litefs_django.W025" in [each.id for each in run_checks(tags=["litefs_settings"])]
     with pytest.raises(SystemExit):
         call_command("litefs_check")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_refused"),
+    [("db", True), ("{mount}/db", True), ("{project}/link", True), ("{project}/db", False), (":memory:", False)],
+)
+def test_a_disabled_process_opens_no_file_in_place_of_the_mounts(
+    mount: Path, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch, name: str, is_refused: bool
+) -> None:
+    """A command in a shell can lack each variable of the service, also NODE."""
+    settings.LITEFS = {"ENABLED": False, "NODE": None, "MOUNT_PATH": mount}
+    settings.BASE_DIR = tmp_path
+    settings.SILENCED_SYSTEM_CHECKS = []
+    monkeypatch.setattr(conf, "is_test_run", lambda: False)
+    (tmp_path / "link").symlink_to(mount / "db")
+    database = connections["default"].copy()
+    database.settings_dict["NAME"] = name.format(mount=mount, project=tmp_path)
+    if is_refused:
+        for use in (database.get_connection_params, partial(database.client.runshell, [])):
+            with pytest.raises(ImproperlyConfigured, match=r'LITEFS\["ENABLED"\] must be True'):
+                use()
+        settings.SILENCED_SYSTEM_CHECKS = ["litefs_django.W025"]
+    assert database.get_connection_params()["database"]

@@ -62,7 +62,8 @@ assert stored() == ["a.pdf", "b.pdf"]
 @pytest.mark.parametrize("is_enabled", [True, False])
 def test_rows_in_added_databases_keep_their_files(node: Node, tmp_path: Path, is_enabled: bool) -> None:
     node.django |= {"MORE_APPS": ["litefs_django.files"], "BASE_DIR": str(tmp_path)}
-    node.litefs["ENABLED"] = is_enabled
+    if not is_enabled:
+        node.litefs |= {"ENABLED": False, "MOUNT_PATH": "/nonexistent"}
     run_python(node, TENANTS)
 
 

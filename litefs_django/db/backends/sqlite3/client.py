@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db.backends.sqlite3 import client
 
-from litefs_django import conf
+from litefs_django.db.disabled_node import plain_path
 from litefs_django.exceptions import CommitOutcomeUnknown
 
 # The shell does not take the writer lock. Before version 3.51.3, SQLite could damage the database by a checkpoint while
@@ -27,8 +27,8 @@ class DatabaseClient(client.DatabaseClient):
         """On the primary, raise CommitOutcomeUnknown unless the standby has received the shell's commits."""
         database: Any = self.connection
         if not database.is_on_litefs:
-            name = database.settings_dict["NAME"]
-            self._run(name if database.is_in_memory_db() else conf.plain_file_path(name), parameters)
+            entry = database.settings_dict
+            self._run(entry["NAME"] if database.is_in_memory_db() else plain_path(database.alias, entry), parameters)
             return
         # Without LiteFS the shell would create a plain file: this raises an error, or creates the database on LiteFS.
         # The open connection keeps the shell from deleting the WAL, which may contain the commit of a writer that died.

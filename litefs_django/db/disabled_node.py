@@ -1,0 +1,42 @@
+"""Keeps a process with LITEFS["ENABLED"] False from using a plain file in place of a running node's database.
+
+That happens to a command in a shell that lacks the service's variables, if ENABLED is `not DEBUG`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+from litefs_django import conf
+
+CHECK_ID = "litefs_django.W025"
+ENABLE_HINT = 'On a node, LITEFS["ENABLED"] must be True. If it is "not DEBUG", set DEBUG = False.'
+
+
+def describe_replacement(alias: str, database: Mapping[str, Any]) -> str:
+    """Return a message if this entry of DATABASES would be on a running LiteFS with ENABLED, otherwise ""."""
+    if conf.is_in_memory(database) or conf.is_test_run():
+        return ""
+    name = database.get("NAME") or ""
+    mount_path = getattr(settings, "LITEFS", {}).get("MOUNT_PATH", "/litefs")
+    # An absolute NAME replaces the mount's path.
+    found = conf.files_on_mounts({alias: {"NAME": Path(str(mount_path), name)}})
+    if not found:
+        return ""
+    return (
+        f'DATABASES["{alias}"]: {str(found[alias])!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this process '
+        f"would use {str(conf.plain_file_path(name))!r} as a plain SQLite file, which the site never sees."
+    )
+
+
+def plain_path(alias: str, database: Mapping[str, Any]) -> Path:
+    """Return the file of a database while LiteFS is disabled. Raise ImproperlyConfigured on a running node."""
+    message = describe_replacement(alias, database)
+    if message and CHECK_ID not in settings.SILENCED_SYSTEM_CHECKS:
+        raise ImproperlyConfigured(f"({CHECK_ID}) {message} {ENABLE_HINT}")
+    return conf.plain_file_path(database["NAME"])
