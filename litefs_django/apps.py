@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import AppConfig, apps
+from django.conf import settings
 from django.db import connections
 from django.db.models.signals import post_migrate
 
@@ -24,11 +25,16 @@ class LiteFSConfig(AppConfig):
     def ready(self) -> None:
         # These imports read the settings.
         from litefs_django import checks, conf  # importing checks registers them
+        from litefs_django.checks.setups import is_shared
 
+        conf.read.cache_clear()  # the shared directories depend on the storage, which may import models
         if conf.is_loaded_by_server():
             checks.configuration.refuse_disabled_node()
         conf.prepare_tests()
         conf.hide_alert_urls()
+        if settings.FILE_UPLOAD_TEMP_DIR and is_shared(settings.FILE_UPLOAD_TEMP_DIR):
+            # Django would rename a large upload while it is open. Only its close(), after the response, would save it.
+            settings.FILE_UPLOAD_TEMP_DIR = None
         post_migrate.connect(_finish_migrating, sender=self)
         if conf.is_enabled():
             from litefs_django.forwarding.other_middleware import convert_forward_requests

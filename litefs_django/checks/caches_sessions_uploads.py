@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 
 from django.apps import apps
@@ -20,12 +20,20 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.core.checks import CheckMessage, Error, Warning
 from django.utils.module_loading import import_string
 
-from litefs_django.checks.base import also_check, check, cluster_settings
+from litefs_django import media_root
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.config.directories import is_on_network, real_shared_path
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.checks.base import also_check, check, cluster_settings, data_node_settings
 from litefs_django.checks.setups import Setup, current_setup, has_reads, is_shared, nodes_litefs
-from litefs_django.checks.storages import local_storages
+from litefs_django.checks.storages import file_fields, local_storages
 from litefs_django.checks.uses import cache_user
 
 _FILES_APP = "litefs_django.files"
+_MAX_FILE_SIZE = 1 << 30  # bytes, as in directories/store.py
+_MAX_LISTED = 10  # files in a message
+_IF_SHARED = 'If the nodes already share the files, silence "litefs_django.W006".'
+_KEEP_LOCAL = 'To leave MEDIA_ROOT as it is, add {"MEDIA_ROOT": None} to LITEFS["SHARED_DIRECTORIES"].'
 
 
 def _aliases_of_files_app() -> list[str]:
@@ -77,31 +85,89 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 
 @also_check("project", cluster_settings, deploy=True)
 def upload_warnings() -> Iterator[CheckMessage]:
-    """Warn about storages whose files only one node has (W006)."""
+    """Warn about storages whose files only one node may have (W006), unless a node does not even start with them."""
+    for message, is_certain in _unshared_storages():
+        if not (is_certain and _refuses_unshared_uploads()):
+            message.hint = f"{message.hint} {_IF_SHARED}"
+            yield message
+
+
+@check("project", data_node_settings, deploy=True)
+def check_uploads(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Report uploads that the next primary would lack (E062), and files that the mount would hide (E063)."""
+    if _refuses_unshared_uploads():
+        for message, is_certain in _unshared_storages():
+            if is_certain and not message.is_silenced():
+                yield Error(message.msg, hint=f"{message.hint} {_IF_SHARED}", id="litefs_django.E062")
+    if media_root.is_shared_by_default(nodes_litefs()):
+        root = real_shared_path(Path(os.path.abspath(settings.MEDIA_ROOT)))
+        problems = [] if shared_mounts.is_mounted(root) else list(islice(_unfit_files(root), _MAX_LISTED))
+        if problems:
+            yield Error(
+                f"MEDIA_ROOT becomes a shared directory, which would hide these: {'; '.join(problems)}.",
+                hint=f"Move or rename them. {_KEEP_LOCAL}",
+                id="litefs_django.E063",
+            )
+
+
+def _refuses_unshared_uploads() -> bool:
+    """Return True on a node with data, in a cluster that is set up by hand. A deploy has its own checks."""
+    return bool(data_node_settings() and cluster_settings()) and current_setup() is Setup.BY_HAND
+
+
+def _unshared_storages() -> Iterator[tuple[CheckMessage, bool]]:
+    """Yield a warning for each storage outside of the shared directories, and True if it certainly loses uploads."""
     keys = _free_directory_names()
-    entries: dict[str, str] = {}  # by path, so that two storages in one directory get the same hint
+    entries: dict[Path, str] = {}  # so that two storages in one directory get the same hint
     setup = current_setup()
+    litefs = nodes_litefs()
+    of_uploads = [field.storage for field in file_fields()]
     for name, storage in local_storages().items():
-        if setup is not Setup.OWN_LITEFS and is_shared(storage.location):
+        path = Path(os.path.abspath(storage.location))
+        is_in_media_root = path.is_relative_to(os.path.abspath(settings.MEDIA_ROOT or ""))
+        if is_in_media_root and media_root.is_kept_local(litefs):
             continue
-        backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
-        path = os.path.abspath(storage.location)
+        if setup is not Setup.OWN_LITEFS and is_shared(path):
+            continue
         if setup.uses_deploy:
             fix = "Change nothing here: litefs_deploy shares the uploads, or prints the lines that do."
         elif setup is Setup.OWN_LITEFS:
             fix = "Let the nodes share the files: use DatabaseStorage (see 'Files' in the documentation), or a bucket."
-        elif Path.cwd().is_relative_to(path):  # as without MEDIA_ROOT; a mount would hide the project
-            fix = "Give the uploads a directory of their own, such as a MEDIA_ROOT, and run this check again."
+        elif not storage.base_location:
+            fix = "Give the uploads a directory of their own: set MEDIA_ROOT, and move them there."
+        elif reason := media_root.obstacle(path, litefs):
+            fix = f"The nodes cannot share {path}, which {reason}. Give the uploads a directory of their own."
         else:
             if path not in entries:
-                entries[path] = f'"{next(keys)}": {_as_code(Path(path))}'
+                entries[path] = f'"{next(keys)}": {_as_code(path)}'
             fix = f'Let the nodes share its directory: add {{{entries[path]}}} to LITEFS["SHARED_DIRECTORIES"].'
-        yield Warning(
+        backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
+        warning = Warning(
             f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
-            hint=f'{fix} If they already do, silence "litefs_django.W006".',
+            hint=fix,
             id="litefs_django.W006",
         )
+        # Other entries of STORAGES often have files that each node creates for itself, such as compiled styles.
+        has_uploads = name == 'STORAGES["default"]' or storage in of_uploads
+        yield warning, has_uploads and not is_on_network(path)
+
+
+def _unfit_files(root: Path) -> Iterator[str]:
+    """Yield a text for each entry of a local directory that a shared one cannot have."""
+    for parent, directories, files in os.walk(root):
+        for name in (*directories, *files):
+            path = Path(parent, name)
+            if name != name.encode(errors="replace").decode():
+                yield f"{str(path)!a} (its name is not UTF-8)"
+            elif name in directories and not path.resolve().is_relative_to(root):
+                yield f"{path} (a link to another directory)"
+            elif name in files and path.lstat().st_size > _MAX_FILE_SIZE:
+                yield f"{path} (larger than 1 GiB)"
+        # The mount would hide a network's disk, and copy all its files.
+        for name in [name for name in directories if os.path.ismount(Path(parent, name))]:
+            directories.remove(name)
+            yield f"{Path(parent, name)} (another file system)"
 
 
 def _as_code(path: Path) -> str:
@@ -117,8 +183,8 @@ def _as_code(path: Path) -> str:
 def _free_directory_names() -> Iterator[str]:
     """Yield the names that LITEFS["SHARED_DIRECTORIES"] lacks, so that a hint replaces no entry."""
     shared = nodes_litefs().get("SHARED_DIRECTORIES")
-    for number in count(1):
-        name = "media" if number == 1 else f"media{number}"
+    for number in count(2):  # the first name belongs to MEDIA_ROOT
+        name = f"{media_root.NAME}{number}"
         if not isinstance(shared, Mapping) or name not in shared:
             yield name
 

@@ -10,11 +10,10 @@ from typing import Any
 
 from django.conf import settings
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import real_shared_path
+from litefs_django import conf, media_root
+from litefs_django._litefs.config.directories import is_in_any
 from litefs_django.checks.base import own_litefs_settings
-
-SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
+from litefs_django.media_root import SHARES_MEDIA_ROOT
 
 
 class Setup(Enum):
@@ -49,14 +48,8 @@ def nodes_litefs() -> Mapping[str, Any]:
 
 
 def is_shared(path: str | Path) -> bool:
-    """Return True for a path in one of LITEFS["SHARED_DIRECTORIES"]."""
-    named = nodes_litefs().get("SHARED_DIRECTORIES")
-    roots = [entry for entry in named.values() if isinstance(entry, str | Path)] if isinstance(named, Mapping) else []
-    real_roots = [real_shared_path(Path(os.path.abspath(root))) for root in roots]
-    absolute = Path(os.path.abspath(path))
-    # Go from the top, and stop at the first shared directory: its mount may hang.
-    steps = [*reversed(absolute.parents), absolute]
-    return any(real_shared_path(step).is_relative_to(root) for step in steps for root in real_roots)
+    """Return True for a path in a shared directory."""
+    return is_in_any(Path(os.path.abspath(path)), media_root.listed_paths(media_root.with_default(nodes_litefs())))
 
 
 def uploads_directory() -> Path | None:

@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.files.storage import FileSystemStorage, Storage, default_storage, storages
+from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.db.models import FileField
-from django.utils.module_loading import import_string
 
-
-def is_on_disk(alias: str) -> bool:
-    """Return True if this entry of STORAGES is a FileSystemStorage. Its BACKEND may be a function or a lazy object."""
-    with suppress(Exception):  # Django reports it
-        backend = import_string(settings.STORAGES[alias]["BACKEND"])
-        if isinstance(backend, type) and issubclass(backend, Storage):
-            return issubclass(backend, FileSystemStorage)  # creating another kind may open a connection
-        return isinstance(storages[alias], FileSystemStorage)
-    return False
+from litefs_django.media_root import is_on_disk
 
 
 def file_fields() -> list[FileField]:

@@ -125,9 +125,6 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
         middleware.insert(middleware.index(MIDDLEWARE) + 1, _SHARED_STATIC)
         settings["MIDDLEWARE"] = middleware
     settings["LITEFS"]["SHARED_DIRECTORIES"] = _SharedDirectories(settings)
-    # Django would rename a large upload while it is open. Only its close(), after the response, would save it.
-    if settings.get("FILE_UPLOAD_TEMP_DIR") and _is_shared(settings, settings["FILE_UPLOAD_TEMP_DIR"]):
-        settings["FILE_UPLOAD_TEMP_DIR"] = None
     if media_root:
         _serve_uploads(settings)
 
@@ -139,11 +136,6 @@ def shared_directories(settings: Mapping[str, Any]) -> dict[str, str]:
     if settings.get("LITEFS_SHARES_MEDIA_ROOT"):
         paths[MEDIA] = os.fspath(settings["MEDIA_ROOT"])
     return paths
-
-
-def _is_shared(settings: Mapping[str, Any], path: str) -> bool:
-    absolute = Path(os.path.abspath(path))
-    return any(absolute.is_relative_to(directory) for directory in _SharedDirectories(settings).values())
 
 
 class _SharedDirectories(Mapping[str, str]):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.system.mount_table import top_mount
+from litefs_django._litefs.system.mount_table import file_system_at, top_mount
 from litefs_django._litefs.system.paths import exists
 
 # Linux's limit on symbolic links in one path (path_resolution(7)).
@@ -18,6 +18,11 @@ _MAX_LINKS = 40
 _FULL_BELOW = 1 << 20
 # Both SQLite (os_unix.c) and Python's tempfile look for these, after TMPDIR.
 _TEMPORARY = ("/var/tmp", "/usr/tmp", "/tmp", ".")
+# The types in the mount table. Any other counts as a local disk, because a needless copy loses no file.
+_NETWORK_FILE_SYSTEMS = {
+    *("afs", "autofs", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "nfs4", "ocfs2", "smb3"),
+    *("fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs"),
+}
 
 
 def directory_problem(path: Path, *, may_be_link: bool = True) -> str:
@@ -127,6 +132,34 @@ def real_mount_path(mount_path: Path) -> Path:
 def real_shared_path(path: Path) -> Path:
     """Resolve all symbolic links. Unlike `Path.resolve`, this sends no request to a mount on the path itself."""
     return _followed(path, stop=None)
+
+
+def is_in_any(path: Path, shared: Iterable[Path]) -> bool:
+    """Return True if an absolute path leads into one of these shared directories."""
+    roots = [real_shared_path(root) for root in shared]
+    # Go from the top, and stop at the first shared directory: its mount may hang.
+    steps = [*reversed(path.parents), path]
+    return any(real_shared_path(step).is_relative_to(root) for step in steps for root in roots)
+
+
+def has_only_data(directory: Path, project: Path) -> bool:
+    """Return True unless the directory contains the project, or belongs to no single project. Both are real paths."""
+    return not project.is_relative_to(directory) and not is_general(directory)
+
+
+def is_general(directory: Path) -> bool:
+    """Return True for the home directory, a temporary directory, and the directories above these."""
+    general = (os.path.expanduser("~"), os.environ.get("TMPDIR") or "/tmp", "/tmp", "/var/tmp")
+    return any(Path(path).resolve().is_relative_to(directory) for path in general)
+
+
+def is_on_network(path: Path) -> bool:
+    """Return True if an absolute path, which need not exist, is on a file system that several machines can mount."""
+    try:
+        _, kind = file_system_at(real_shared_path(path))
+    except OSError:  # only Linux has /proc
+        return False
+    return kind in _NETWORK_FILE_SYSTEMS
 
 
 def _creation_problem(path: Path) -> str:

@@ -57,7 +57,11 @@ def abort(path: Path) -> None:
 
 def file_system_of(path: Path) -> tuple[Path, str]:
     """Return the mount point and the type of the file system that contains this path, which need not exist."""
-    real = Path(os.path.realpath(path))
+    return file_system_at(Path(os.path.realpath(path)))
+
+
+def file_system_at(real: Path) -> tuple[Path, str]:
+    """Like `file_system_of`, for a path without symbolic links. This sends no request to a mount."""
     mounts = {Path(os.fsdecode(point)): kind[0].decode() for point, _, kind, _ in _mounts()}
     for directory in (real, *real.parents):
         if directory in mounts:

@@ -13,8 +13,8 @@ from django.core.files.storage import storages
 
 from litefs_django import conf
 from litefs_django.checks.configuration import other_sqlite_files
-from litefs_django.checks.storages import is_on_disk
 from litefs_django.deploy.errors import DeployError
+from litefs_django.media_root import is_on_disk
 
 
 def local_databases() -> dict[str, Path]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -15,10 +14,10 @@ from typing import Any
 from django.conf import global_settings, settings
 
 from litefs_django import conf
+from litefs_django._litefs.config.directories import has_only_data, is_general
 from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django._litefs.system.paths import exists
-from litefs_django.checks.setups import SHARES_MEDIA_ROOT
-from litefs_django.checks.storages import disk_storages, is_on_disk
+from litefs_django.checks.storages import disk_storages
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_uploads, unused_media_root
@@ -32,6 +31,7 @@ from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
+from litefs_django.media_root import SHARES_MEDIA_ROOT, is_on_disk
 
 _USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES", "WORKERS")  # of LITEFS_DEPLOY
 
@@ -91,7 +91,7 @@ class LocalSite:
     @property
     def media_root(self) -> Path:
         """The site's MEDIA_ROOT, or a new directory if that is missing or cannot be shared."""
-        if settings.MEDIA_ROOT and self._has_only_data(Path(settings.MEDIA_ROOT).resolve()):
+        if settings.MEDIA_ROOT and has_only_data(Path(settings.MEDIA_ROOT).resolve(), self.directory):
             return Path(settings.MEDIA_ROOT)
         return unused_media_root(self.directory)
 
@@ -132,7 +132,7 @@ class LocalSite:
 
         The project is the git repository. Without one, only a setting like BASE_DIR can name a directory further up.
         """
-        candidates = [self.directory, *(parent for parent in self.directory.parents if not _is_general(parent))]
+        candidates = [self.directory, *(parent for parent in self.directory.parents if not is_general(parent))]
         repository = next((directory for directory in candidates if exists(directory / ".git")), None)
         module = sys.modules.get(settings.SETTINGS_MODULE or "")
         settings_file = Path(getattr(module, "__file__", None) or self.directory).resolve()
@@ -155,14 +155,14 @@ class LocalSite:
     def uploads(self) -> Path | None:
         """The directory of the default storage, if it has only uploads."""
         path = local_uploads()
-        return path.resolve() if path and path.is_dir() and self._has_only_data(path.resolve()) else None
+        return path.resolve() if path and path.is_dir() and has_only_data(path.resolve(), self.directory) else None
 
     @cached_property
     def data_directories(self) -> list[Path]:
         """The directories in which the nodes can write, wherever they are, and however many files they have."""
         listed = (*self.deploy.directories, *self.deploy.shared_directories)
         paths = {*self.storages.values(), *((self.directory / name).resolve() for name in listed)}
-        return [path for path in paths if self._has_only_data(path)]
+        return [path for path in paths if has_only_data(path, self.directory)]
 
     @property
     def places(self) -> list[Path]:
@@ -182,15 +182,11 @@ class LocalSite:
         """Raise DeployError if a listed directory cannot be shared."""
         for name in self.deploy.shared_directories:
             path = (self.directory / name).resolve()
-            if os.path.isfile(path) or not self._has_only_data(path) or os.path.isfile(path / "__init__.py"):
+            if os.path.isfile(path) or not has_only_data(path, self.directory) or os.path.isfile(path / "__init__.py"):
                 raise DeployError(
                     f'LITEFS_DEPLOY["SHARED_DIRECTORIES"]: {name!r} is not valid. Name a directory of the project that '
                     "contains no code."
                 )
-
-    def _has_only_data(self, path: Path) -> bool:
-        """Return True unless the directory contains the project, or belongs to no single project."""
-        return not self.directory.is_relative_to(path) and not _is_general(path)
 
 
 def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
@@ -198,12 +194,6 @@ def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
     used = {key: raw[key] for key in _USED_KEYS if key in raw}
     # DOMAINS and MACHINES are required, and the checks count the machines.
     return parse_deploy_settings({**used, "DOMAINS": ["site.localhost"], "MACHINES": {name: name for name in NAMES}})
-
-
-def _is_general(directory: Path) -> bool:
-    """Return True for the home directory, a temporary directory, and the directories above these."""
-    general = (os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/var/tmp")
-    return any(Path(path).resolve().is_relative_to(directory) for path in general)
 
 
 def _current_settings() -> LoadedSettings:

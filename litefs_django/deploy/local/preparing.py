@@ -13,7 +13,7 @@ from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemF
 from django.core.management import CommandError, call_command
 
 from litefs_django._litefs.system.json_records import to_json
-from litefs_django.checks.storages import disk_storages, is_on_disk
+from litefs_django.checks.storages import disk_storages
 from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.application import migrate
@@ -21,6 +21,7 @@ from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
+from litefs_django.media_root import is_on_disk
 
 FINDINGS = "findings.json"  # beside the databases
 NOT_UPLOADS = "not_uploads.json"  # exists if the uploads are imported; lists what stays in their directory

@@ -18,12 +18,12 @@ from django.template.defaultfilters import filesizeformat
 from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django.checks.storages import is_on_disk
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
+from litefs_django.media_root import is_on_disk
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 

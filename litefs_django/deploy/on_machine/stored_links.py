@@ -26,7 +26,7 @@ from django.db.models.functions import Cast
 from django.urls import Resolver404, resolve
 
 from litefs_django.checks.setups import uploads_directory
-from litefs_django.checks.storages import is_on_disk
+from litefs_django.media_root import is_on_disk
 
 _CODE = "W122"
 _ID = f"litefs_django.{_CODE}"

@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django import conf
 from litefs_django._litefs.config import validators
+from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_databases, unused_media_root
 from litefs_django.deploy.console import Console
@@ -233,8 +234,7 @@ def _new_media_root(project: Project) -> str:
             root = find_requirements(project.directory).root
         except DeployError:  # the checks report it
             root = project.directory
-        has_code = project.directory.is_relative_to(project.path(own))
-        if project.path(own).is_relative_to(root) and not has_code:
+        if project.path(own).is_relative_to(root) and has_only_data(project.path(own), project.directory):
             return ""
     return unused_media_root(project.directory).name
 

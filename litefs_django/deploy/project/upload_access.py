@@ -12,8 +12,9 @@ from django.urls import resolve
 from django.utils.module_loading import import_string
 from django.views.static import serve
 
-from litefs_django.checks.storages import file_fields, is_on_disk
+from litefs_django.checks.storages import file_fields
 from litefs_django.deploy.console import Console
+from litefs_django.media_root import is_on_disk
 
 _ANSWERS = {
     "everyone": "everyone who has an upload's URL can read it, as with nginx",

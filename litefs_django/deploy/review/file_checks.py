@@ -11,6 +11,7 @@ from pathlib import Path
 from django.apps import apps
 from django.conf import global_settings
 
+from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.errors import DeployError, SettingsMistake
@@ -58,7 +59,7 @@ def check_directories(project: Project) -> None:
                 "entry: the deploy then shares the files that the machines have there."
             )
     media = project.shared.get(node_settings.MEDIA)
-    if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
+    if media is not None and (project.root not in media.parents or not has_only_data(media, project.directory)):
         raise SettingsMistake(
             f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
             f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
@@ -196,7 +197,7 @@ def check_kept(project: Project) -> Iterator[Finding]:
 def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     """Return the finding for a storage in the release. Its fix keeps the storage, and so each of its URLs."""
     message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
-    can_share = project.root in path.parents and not project.directory.is_relative_to(path)
+    can_share = project.root in path.parents and has_only_data(path, project.directory)
     lines = [adding(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])]
     if can_share:
         if place == _DEFAULT and path == project.path(project.loaded.values.get("MEDIA_ROOT") or ""):

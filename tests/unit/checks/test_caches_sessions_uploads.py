@@ -128,13 +128,19 @@ class OwnFiles(FileSystemStorage):
 
 def test_only_deploy_repeats_them() -> None:
     """Other commands do not: a project that has its own cache on each node would see W004 with every command."""
-    with override_settings(MEDIA_ROOT="/srv/media"):
+    with override_settings(STORAGES={"scans": {"BACKEND": TestUploads.FILES}}):
         assert {"W004", "W006"}.isdisjoint(ids(run()))
         assert {"W004", "W006"} <= set(ids(run(deploy=True)))
 
 
 class TestUploads:
+    """tests/unit/test_media_root.py has the nodes that share their uploads, or refuse to start."""
+
     FILES = "django.core.files.storage.FileSystemStorage"
+
+    @pytest.fixture(autouse=True)
+    def _own_litefs(self, _two_nodes: None, configure: Configure) -> None:
+        configure({"PRIMARY_URL": "http://{name}:8000", "SECRET": "s" * 50})
 
     @pytest.mark.parametrize("backend", [FILES, "tests.unit.checks.test_caches_sessions_uploads.OwnFiles"])
     @pytest.mark.parametrize("where", ["root", "location"])

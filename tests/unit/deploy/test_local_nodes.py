@@ -131,7 +131,7 @@ class OwnStorage(FileSystemStorage):
 
 def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
     storages = {"default": {"BACKEND": f"{__name__}.OwnStorage"}}
-    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media"):
+    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media", LITEFS_SHARES_MEDIA_ROOT=False):
         found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
     pasted: dict[str, Any] = {"LITEFS_DEPLOY": {}}
     exec("\n".join(found.lines), pasted)

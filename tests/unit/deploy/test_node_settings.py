@@ -33,12 +33,6 @@ def configured(monkeypatch: pytest.MonkeyPatch) -> Any:
     return configure
 
 
-@pytest.mark.parametrize(("given", "used"), [("/site/media/tmp", None), ("/site/media-tmp", "/site/media-tmp")])
-def test_temporary_uploads_stay_out_of_shared_directories(configured: Any, given: str, used: str | None) -> None:
-    settings = configured("directory", MEDIA_ROOT="/site/media", FILE_UPLOAD_TEMP_DIR=given)
-    assert settings["FILE_UPLOAD_TEMP_DIR"] == used
-
-
 @pytest.mark.parametrize("kind", [str, Path])
 def test_static_root_keeps_its_type(configured: Any, kind: type) -> None:
     assert configured(STATIC_ROOT=kind("/site/static"))["STATIC_ROOT"] == kind("LITEFS_STATIC_ROOT")

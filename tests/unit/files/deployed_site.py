@@ -50,6 +50,7 @@ def deployed(directory: Path) -> Iterator[None]:
         SITE_URLCONF=__name__,
         STORAGES={"default": {"BACKEND": SHARED_STORAGE}},
         MEDIA_URL="/media/",
+        LITEFS_SHARES_MEDIA_ROOT=False,  # it is a plain directory here
         MEDIA_ROOT=directory / "media",
         MIDDLEWARE=["django.middleware.common.CommonMiddleware"],
         LITEFS_DEPLOY={"DOMAINS": ["site.test", "files.site.test"], "PUBLIC_UPLOADS": ["public/"]},

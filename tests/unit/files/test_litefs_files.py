@@ -39,7 +39,8 @@ def test_import_and_export(tmp_path: Path) -> None:
         path = media / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
-    with override_settings(MEDIA_ROOT=str(media)):
+    storages = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    with override_settings(MEDIA_ROOT=str(media), STORAGES=storages):
         assert run("import") == "Copied 3 files. 0 were there before.\n"
     assert run("import", str(media)) == "Copied 0 files. 3 were there before.\n"
     assert {name: storage.open(name).read() for name in FILES} == FILES
