@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from django.apps import AppConfig, apps
@@ -40,6 +41,12 @@ class LiteFSConfig(AppConfig):
             from litefs_django.forwarding.other_middleware import convert_forward_requests
 
             convert_forward_requests()
+        if apps.is_installed("dbbackup") and conf.databases():
+            # Before version 5, django-dbbackup lacks the base class, and fails for an ENGINE that it does not know.
+            with suppress(ImportError):
+                from litefs_django import dbbackup
+
+                dbbackup.register()
         if apps.is_installed("django_prometheus"):
             from litefs_django.monitoring import query_metrics  # noqa: F401  # importing it connects a signal
 

@@ -63,12 +63,14 @@ def _has_local_maintenance_state() -> bool:
 
 @also_check("project", valid_settings)
 def dbbackup_warnings() -> Iterator[CheckMessage]:
-    """Warn about django-dbbackup (W015)."""
-    if apps.is_installed("dbbackup"):
+    """Warn if django-dbbackup is told to use one of its own connectors for SQLite (W015)."""
+    connectors = getattr(settings, "DBBACKUP_CONNECTORS", {})
+    chosen = [options.get("CONNECTOR", "") for options in connectors.values()]
+    chosen += getattr(settings, "DBBACKUP_CONNECTOR_MAPPING", {}).values()
+    if apps.is_installed("dbbackup") and any(path.startswith("dbbackup.db.sqlite.") for path in chosen):
         yield Warning(
-            "django-dbbackup: on LiteFS, dbrestore reports success, but does not restore the database. It merges a "
-            "fixture into the present rows, or writes a file that the site does not use.",
-            hint='Use LITEFS["BACKUP"], or litefs_export and litefs_import. Remove "dbbackup" from INSTALLED_APPS.',
+            "django-dbbackup: with its own connectors for SQLite, dbrestore cannot restore a database on LiteFS.",
+            hint="Remove the connector from the settings. litefs_django has one, which is the default.",
             id="litefs_django.W015",
         )
 

@@ -460,9 +460,9 @@ def test_other_packages(checkout: Checkout) -> None:
     start = "def start():\n    BackgroundScheduler().start()"
     checkout.add({"shop/management/commands/jobs.py": start, "shop/old.py": "# BackgroundScheduler()"})
     assert "W016" not in checkout.manage("litefs_check", "--site").stdout
-    checkout.add(
-        {"shop/jobs.py": start, "dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'}
-    )
+    connectors = {"default": {"CONNECTOR": "dbbackup.db.sqlite.SqliteCPConnector"}}
+    dbbackup = f'INSTALLED_APPS += ["dbbackup"]\nDBBACKUP_CONNECTORS = {connectors}'
+    checkout.add({"shop/jobs.py": start, "dbbackup/__init__.py": "", "shop/settings.py": dbbackup})
     engine = 'database = settings.DATABASES["default"]\nengine = create_engine("sqlite:///" + database["NAME"])'
     checkout.add({"shop/management/commands/report.py": engine})
     assert checkout.deploy(*FIRST, "--dry-run").warnings >= {"W015", "W016", "W034"}
