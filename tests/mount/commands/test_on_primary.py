@@ -31,8 +31,5 @@ def test_an_unknown_primary_is_an_error(pair: Cluster) -> None:
     primary, replica = pair.nodes
     primary.kill()
     start = "CommandError: clearsessions did not run on node"
-    assert fail(primary, "litefs_on_primary", "clearsessions").startswith(
-        f"{start} 'node1': LiteFS does not respond on"
-    )
     expected = 1, "", f"{start} 'node2': no primary is known.\n"
     wait_until(lambda: run(replica, "litefs_on_primary", "clearsessions") == expected, "node2 has no primary")

@@ -383,7 +383,12 @@ def report_failures(project: Project, machines: Machines) -> None:
     other = failed % 3 + 1
     machines.run(failed, "systemctl stop caddy")
     wait_until(lambda: request(machines, other, text="moved")[0] == 200, "another machine has taken the role")
-    assert run_scheduled(machines, failed)  # skipped
+    # A replica waits for the primary to start the command, and keeps its last result.
+    machines.run(
+        failed,
+        "cd /etc/systemd/system; unit=$(echo *-scheduled-*.service); systemctl start --no-block $unit; "
+        "for _ in $(seq 30); do [ -e /run/*-scheduled-*/skipped ] || sleep 0.1; done; systemctl stop $unit",
+    )
     drop = "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 443 drop; }'"
     machines.run(other, drop)
     wait_for_problems(machines, other, "caddy-down", "schedule-failed")
@@ -395,7 +400,8 @@ def report_failures(project: Project, machines: Machines) -> None:
     assert f"- web{other}: This computer cannot connect to port 443 of {address(other)}" in output
     machines.run(failed, "systemctl start caddy")
     machines.run(other, "nft delete table ip t")
-    for number in (1, 2, 3):
+    leader = primary(machines)
+    for number in sorted((1, 2, 3), key=lambda number: number != leader):
         machines.run(number, "touch /var/tmp/works")
         assert run_scheduled(machines, number)
     wait_for_problems(machines, other)
