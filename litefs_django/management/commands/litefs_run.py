@@ -17,6 +17,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
 from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
+from litefs_django.checks.caches_sessions_uploads import check_uploads
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files, refuse_disabled_node
 from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.db.moments import parse_moment
@@ -139,7 +140,7 @@ class Command(LiteFSCommand):
     def _run_checks(self, settings: LiteFSSettings) -> None:
         """Run this app's system checks. Those of other apps may need a database."""
         with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
-            found = [*run_checks(tags=[TAG]), *check_volume(), *check_apparmor()]
+            found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor()]
         # `prepare` reports E009, together with all else that this machine lacks.
         found = [message for message in found if message.id != "litefs_django.E009"]
         is_cluster = len(settings.cluster.data_nodes) > 1
