@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 
 
 def listen() -> socket.socket:
-    """Return a listening socket on a random address in 127.0.0.0/8 and a random port."""
-    host = ".".join(["127", *(str(1 + secrets.randbelow(254)) for _ in range(3))])
+    """Return a listening socket on a random address of this user, and a random port.
+
+    litefs-firewall@.service keeps other users away from these addresses. Each user has a network, so that the sites of
+    several users can share a machine.
+    """
+    network = 1 + os.geteuid() % 254
+    host = f"127.{network}.{1 + secrets.randbelow(254)}.{1 + secrets.randbelow(254)}"
     return socket.create_server((host, 0))
 
 

@@ -496,12 +496,27 @@ install_caddy_repair() {
 # Also syncs and copies new certificates. Caddy may work although this fails, for example on a full disk.
 repair_caddy() { [ ! -e "$CONFIG/repair-caddy" ] || as_caddy /usr/bin/python3 -IS "$CONFIG/repair-caddy" "$CADDY" || true; }
 
-# check_configuration ID < caddy_repair.py: checks the files of a release that `configure` would install.
+# install_firewall UNIT. The node requires it only once it has worked here, so a refusal leaves the site as it was.
+install_firewall() {
+    local unit=litefs-firewall@litefs-site.service since=$EPOCHSECONDS
+    update <(printf %s "$1") "$UNITS/litefs-firewall@.service" units_changed
+    [ ! -e "$CONFIG/units_changed" ] || systemctl daemon-reload
+    if ! systemctl start "$unit" 2> /dev/null; then
+        journalctl --sync || true
+        fail "$unit does not start."$'\n'"$(journalctl --quiet --output=cat --identifier=litefs-firewall --since="@$since")"
+    fi
+    # A file of its own also applies to a site's own template of litefs-site.service. "configure" reloads the units.
+    update <(printf '%s\n' '[Unit]' "Requires=$unit" "After=$unit") \
+        "$UNITS/litefs-site.service.d/litefs-firewall.conf" units_changed
+}
+
+# check_configuration ID FIREWALL_UNIT < caddy_repair.py: checks the files of a release that `configure` would install.
 check_configuration() {
     local files
     files=$SITE/releases/$1/$(node_name)
     [ -e "$files/Caddyfile" ] || return 0
     install_caddy_repair # the check reads the local authority
+    install_firewall "$2"
     set_link next "$1"
     if ! cmp -s "$files/Caddyfile" /etc/caddy/Caddyfile || ! cmp -s "$files/public.Caddyfile" /etc/caddy/public.Caddyfile; then
         HOME=/var/lib/caddy quietly as_caddy caddy validate --adapter caddyfile --config "$files/Caddyfile"

@@ -21,6 +21,7 @@ from litefs_django.deploy.packing.machine_list import copy_without_machines
 from litefs_django.deploy.packing.release import Release
 
 CADDY_REPAIR = Path(__file__).parents[1] / "as_root/caddy_repair.py"
+FIREWALL = Path(__file__).parents[1] / "as_root/litefs-firewall@.service"
 
 _PACKAGES = ("ca-certificates", "curl", "python3-venv")
 _FOR_DATA_NODES = ("caddy", "fuse3", "nftables")
@@ -138,4 +139,5 @@ def _install_release(machine: Machine, release: Release, archive: Path) -> None:
 def _check_configuration(machine: Machine, release: Release) -> None:
     if not machine.is_witness and not machine.facts.has_certificates:
         machine.change("install_certificates", *machine.task(release.id, "certificates"))
-    machine.change_and_read_facts("check_configuration", release.id, data=CADDY_REPAIR.read_bytes())
+    firewall = FIREWALL.read_text()
+    machine.change_and_read_facts("check_configuration", release.id, firewall, data=CADDY_REPAIR.read_bytes())

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import shutil
 
 import pytest
 
-from tests.support.machine import ROOT
-from tests.support.markdown import code_after
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, request
 from tests.system.deploy.saved_site import page
@@ -40,26 +37,6 @@ def test_a_new_machine(project: Project, machines: Machines) -> None:
     assert "/venvs/" in machines.ssh(1, search).stdout
     assert machines.ssh(1, f"sudo -u nobody {search}").stdout == ""
     assert request(machines, 1, "/static/admin/css/base.css")[0] == 200
-    check_firewall(machines)
-
-
-def check_firewall(machines: Machines) -> None:
-    def can_connect(user: str) -> bool:  # to sshd, on an address that LiteFS may have
-        return machines.ssh(1, f"sudo -u {user} bash -c ': < /dev/tcp/127.1.2.3/22'").returncode == 0
-
-    assert can_connect("nobody")
-    text = (ROOT / "docs/explanation/security.md").read_text()
-    for path, name in re.findall(r"as\s`(/etc\S*/(\S+))`", text):
-        machines.run(1, f"cat > {path}", input=(ROOT / "docs/firewall" / name).read_text())
-    machines.run(1, code_after(text, "print them:"))
-    assert not can_connect("nobody")
-    assert page(machines, 1)
-    machines.cut_power(1)
-    machines.boot(1)
-    for command in ("true", "systemctl restart nftables", "systemctl reload nftables"):
-        machines.run(1, command)
-        machines.wait_for(1, "nft list table inet litefs")
-        assert [can_connect("nobody"), can_connect("litefs-site")] == [False, True]
 
 
 def test_the_previous_release_is_installed_again(project: Project, machines: Machines) -> None:

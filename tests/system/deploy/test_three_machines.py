@@ -91,6 +91,7 @@ def test_migration_and_interrupted_rollback(deployed: Project, machines: Machine
         deployed.append(URLS, BROKEN_EXPORT)
         deploy_migration(deployed, machines)
         check_web_server(machines)
+        check_other_users(machines)
         interrupt_rollback(deployed, machines)
 
 
@@ -98,6 +99,21 @@ def check_web_server(machines: Machines) -> None:
     """The first machine has got its Caddy from the deploy. test_web_server.py has more."""
     assert "IncompleteRead" in request(machines, 1, "/export/")[1]
     assert "ct count over" in machines.run(1, "nft list table inet litefs_connections")
+
+
+def check_other_users(machines: Machines) -> None:
+    """Since the boot, Caddy's user reaches only the ports that are open to the network. A flush changes nothing."""
+    machines.run(2, "systemctl restart nftables")
+    listeners = machines.run(2, "ss -Hltnp src 127.0.0.0/8")
+    assert '"litefs"' in listeners
+    for line in listeners.splitlines():
+        connect = f"bash -c ': < /dev/tcp/{line.split()[3].replace(':', '/')}'"
+        assert "Connection refused" in machines.ssh(2, f"sudo -u caddy {connect}").stderr, line
+        assert machines.ssh(2, f"sudo -u litefs-site {connect}").returncode == 0, line
+    sockets = machines.run(2, "find /run/litefs-site* /var/lib/caddy -type s").split()
+    assert {"/run/litefs-site/litefs/lease", "/var/lib/caddy/admin.socket"} < set(sockets)
+    assert machines.ssh(2, f"sudo -u nobody find {' '.join(sockets)} -writable").stdout == ""
+    assert machines.ssh(2, f"sudo -u caddy find {' '.join(sockets)} -path '/run/*/*' -writable").stdout == ""
 
 
 @pytest.mark.exhaustive

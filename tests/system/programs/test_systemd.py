@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from django.core.management.utils import get_random_secret_key
 
+from litefs_django.deploy.rollout.installing import FIREWALL
 from tests.support.machine import ROOT, SECRET, wait_until
 from tests.support.requirements import require_program
 from tests.system.programs.systemd import SystemdServer, systemd_problem
@@ -71,6 +73,7 @@ COMMAND=$(touch /srv/executed) & touch /srv/executed
 def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[SystemdServer]:
     """A server with the site of the documentation. Its service has mounts of its own."""
     require_program("fusermount3")  # the service does not run as root
+    require_program("nft")
     paths = [ROOT, Path(sys.prefix), Path(sys.base_prefix), litefs_binary]
     with SystemdServer(tmp_path_factory.mktemp("server"), paths) as server:
         server.run("useradd", "--system", "--home-dir=/var/lib/mysite", "mysite")
@@ -82,6 +85,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Ite
         server.write(MANAGE, (DOCS / "mysite-manage").read_text(), mode=0o755)
         unit = (DOCS / "mysite.service").read_text().replace(SERVER, f"python -m {SERVER}")
         server.write("/etc/systemd/system/mysite.service", unit)
+        server.write(f"/etc/systemd/system/{FIREWALL.name}", FIREWALL.read_text())
         visible = "".join(f"BindReadOnlyPaths={path}\n" for path in paths if path.is_relative_to("/tmp"))
         private = f"[Service]\nPrivateTmp=yes\nProtectSystem=yes\n{visible}"
         server.write("/etc/systemd/system/mysite.service.d/private.conf", private)
@@ -112,6 +116,70 @@ def test_mysite_manage(server: SystemdServer) -> None:
 
     assert server.run("systemctl", "reload", "mysite").returncode == 0, log(server)
     wait_until(lambda: "Handling signal: hup" in log(server), "gunicorn reloads", context=lambda: log(server))
+
+
+def can_reach_litefs(server: SystemdServer, user: str, group: str = "nogroup") -> bool:
+    (address,) = re.findall(r"127\.[\d.]+:\d+", server.run("grep", "addr", "/run/mysite/litefs/litefs.yml").stdout)
+    change_user = ("setpriv", f"--reuid={user}", f"--regid={group}", "--clear-groups")
+    return "isPrimary" in server.run(*change_user, "curl", "--silent", f"http://{address}/info").stdout
+
+
+def tables(server: SystemdServer) -> list[str]:
+    return server.run("nft", "list", "tables").stdout.splitlines()
+
+
+def test_other_users_cannot_reach_litefs(server: SystemdServer) -> None:
+    """A flush does not remove the rule, and the firewall of another user's site does not block this one."""
+    other = "[Unit]\nRequires={0}\nAfter={0}\n".format("litefs-firewall@daemon.service")
+    server.write("/etc/systemd/system/other.target", other)
+    assert server.run("systemctl", "start", "mysite", "other.target").returncode == 0, log(server)
+    assert server.run("nft", "flush", "ruleset").returncode == 0
+    assert server.run("systemctl", "restart", "litefs-firewall@mysite").returncode != 0
+    assert len(tables(server)) == 2
+    users = ("root", "mysite", "daemon", "nobody")
+    assert [user for user in users if can_reach_litefs(server, user)] == ["root", "mysite"]
+    server.run("systemctl", "stop", "mysite", "other.target")
+    wait_until(lambda: not tables(server), "the rules are removed")
+
+
+@pytest.mark.exhaustive
+def test_the_firewall_returns(server: SystemdServer) -> None:
+    def is_protected() -> bool:
+        is_ready = server.run("systemctl", "is-active", "mysite").returncode == 0
+        return is_ready and server.run("systemctl", "list-jobs", "--quiet").stdout == "" and bool(tables(server))
+
+    assert server.run("systemctl", "start", "mysite").returncode == 0
+    for command in ("restart mysite", "kill litefs-firewall@mysite", "kill --signal=KILL mysite"):
+        assert server.run("systemctl", *command.split()).returncode == 0
+        wait_until(is_protected, command, context=lambda: log(server))
+        assert [can_reach_litefs(server, "mysite"), can_reach_litefs(server, "nobody")] == [True, False]
+
+
+def test_the_firewall_admits_a_group(server: SystemdServer) -> None:
+    def can_connect(group: str) -> bool:
+        change_user = ("setpriv", "--reuid=nobody", f"--regid={group}", "--clear-groups")
+        return server.run(*change_user, "bash", "-c", ": < /dev/tcp/127.1.2.3/9000").returncode == 0
+
+    unit = "litefs-firewall@root:daemon.service"
+    listener = ("systemd-socket-activate", "--accept", "--listen=127.1.2.3:9000", "true")
+    server.run("systemd-run", "--unit=listener", f"--property=Requires={unit}", f"--property=After={unit}", *listener)
+    wait_until(lambda: can_connect("daemon"), "the group can connect")
+    assert not can_connect("nogroup")
+    server.run("systemctl", "stop", "listener")
+
+
+def test_no_node_without_the_firewall(server: SystemdServer) -> None:
+    """A program that fails stands in for a kernel without nftables."""
+    server.run("systemctl", "stop", "mysite")
+    wait_until(lambda: not tables(server), "the rules are removed")
+    server.run("ln", "-s", "/bin/false", "/usr/local/sbin/nft")
+    try:
+        assert "A dependency job for mysite.service failed" in server.run("systemctl", "start", "mysite").stderr
+    finally:
+        server.run("rm", "/usr/local/sbin/nft")
+    wait_until(
+        lambda: "needs the package nftables" in server.run("journalctl", "-t", "litefs-firewall").stdout, "a log"
+    )
 
 
 def test_mysite_manage_while_the_service_is_stopped(server: SystemdServer) -> None:

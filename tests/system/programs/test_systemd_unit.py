@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+from litefs_django.deploy.rollout.installing import FIREWALL
 from tests.support.machine import ROOT
 from tests.support.requirements import require_program
 
@@ -15,5 +17,6 @@ def test_systemd_unit(tmp_path: Path) -> None:
     unit = tmp_path / "mysite.service"
     text = (ROOT / "docs/howto/systemd/mysite.service").read_text()
     unit.write_text(text.replace("/srv/mysite/.venv/bin/python", sys.executable))
+    shutil.copy(FIREWALL, tmp_path)
     result = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (0, "")
