@@ -40,8 +40,9 @@ STATIC_URL, STATIC_ROOT, STATICFILES_DIRS = "static/", "staticfiles", ["static"]
 DATABASES = {"default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 LITEFS = {"LEADER_ELECTION": "raft", "NODE": os.environ.get("NODE"), "SECRET": os.environ.get("LITEFS_SECRET")}
 LITEFS["NODES"] = {"web1": {"ADDRESS": "10.0.0.1"}}
-if "BRIDGE" in os.environ:
+if "UNBOUND" not in os.environ:
     LITEFS["BIND_ADDRESS"] = "0.0.0.0"
+if "CLUSTER" in os.environ:
     LITEFS["NODES"] = {
         f"web{n}": {"ADDRESS": "10.0.0.1", "RELAY_PORT": 20210 + n, "URL": f"http://10.0.0.1:800{n}"} for n in (1, 2, 3)
     }
@@ -153,29 +154,29 @@ def test_docker_run(docker: Machines) -> None:
 
     docker.run(1, start)
     wait_until_healthy("mysite")
-    assert docker.run(1, "curl -sf localhost:8000/static/site.css") == "body {}"
+    assert docker.run(1, "curl -sf 10.0.0.1:8000/static/site.css") == "body {}"
     assert "on no volume" not in docker.run(1, "docker logs mysite")
     docker.cut_power(1)
     docker.boot(1)
-    wait_until(lambda: docker.ssh(1, "curl -sf localhost:8000/litefs/primary").returncode == 0, "it is back")
+    wait_until(lambda: docker.ssh(1, "curl -sf 10.0.0.1:8000/litefs/primary").returncode == 0, "it is back")
     docker.run(1, "docker rm --force mysite")
 
-    def on_bridge(name: str, number: int) -> str:
-        ports = f"--env BRIDGE=1 --publish 800{number}:8000 --publish 2021{number}:2021{number}"
+    def in_cluster(name: str, number: int) -> str:
+        ports = f"--env CLUSTER=1 --publish 800{number}:8000 --publish 2021{number}:2021{number}"
         renamed = start.replace("--name mysite", f"--name {name}").replace("web1", f"web{number}")
-        return renamed.replace("litefs:/", f"litefs{number}:/").replace("--network host", ports)
+        return re.sub("--publish.*:20204", ports, renamed.replace("litefs:/", f"litefs{number}:/"))
 
     for number in (1, 2, 3):
-        docker.run(1, on_bridge(f"old{number}", number))
+        docker.run(1, in_cluster(f"old{number}", number))
     wait_until_healthy("old1", "old2", "old3")
 
     # Beside the old container, as Kamal and Coolify do it by default; then after it.
-    docker.run(1, re.sub(r"--publish \S+", "", on_bridge("beside", 1)))
+    docker.run(1, re.sub(r"--publish \S+", "", in_cluster("beside", 1)))
     wait_for_log("beside", "in use by another litefs_run. Stop it first, also if it runs in a container")
-    docker.run(1, f"docker rm --force beside; docker stop old1\n{on_bridge('new1', 1)}")
+    docker.run(1, f"docker rm --force beside; docker stop old1\n{in_cluster('new1', 1)}")
     wait_until_healthy("new1", "old2", "old3")
 
-    docker.run(1, start.replace("--volume litefs:/var/lib/litefs --network host", ""))
+    docker.run(1, start.replace("--volume litefs:/var/lib/litefs", "--env UNBOUND=1"))
     wait_for_log("mysite", "'/var/lib/litefs' is on no volume")
     wait_for_log("mysite", 'set LITEFS["BIND_ADDRESS"]')
 

@@ -155,7 +155,9 @@ def test_the_firewall_returns(server: SystemdServer) -> None:
         assert [can_reach_litefs(server, "mysite"), can_reach_litefs(server, "nobody")] == [True, False]
 
 
-def test_the_firewall_admits_a_group(server: SystemdServer) -> None:
+def test_the_firewall_with_a_group(server: SystemdServer) -> None:
+    """The group can connect. Other users can neither connect nor answer."""
+
     def can_connect(group: str) -> bool:
         change_user = ("setpriv", "--reuid=nobody", f"--regid={group}", "--clear-groups")
         return server.run(*change_user, "bash", "-c", ": < /dev/tcp/127.1.2.3/9000").returncode == 0
@@ -165,7 +167,10 @@ def test_the_firewall_admits_a_group(server: SystemdServer) -> None:
     server.run("systemd-run", "--unit=listener", f"--property=Requires={unit}", f"--property=After={unit}", *listener)
     wait_until(lambda: can_connect("daemon"), "the group can connect")
     assert not can_connect("nogroup")
-    server.run("systemctl", "stop", "listener")
+    server.run("systemd-run", "--unit=impostor", "--uid=nobody", *(word.replace("9000", "9001") for word in listener))
+    wait_until(lambda: server.run("ss", "-Hltn", "sport = 9001").stdout, "another user listens")
+    assert server.run("timeout", "0.5", "bash", "-c", ": < /dev/tcp/127.1.2.3/9001").returncode == 124
+    server.run("systemctl", "stop", "listener", "impostor")
 
 
 def test_no_node_without_the_firewall(server: SystemdServer) -> None:
