@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import stat
 import subprocess
 import time
@@ -61,6 +62,12 @@ def unmount(path: Path) -> None:
         result = subprocess.run(unmount_command(path), capture_output=True, text=True, check=False)
         if result.returncode and is_mounted(path):
             raise OSError(result.stderr.strip())
+
+
+def drop_connection(receiver: socket.socket) -> None:
+    """Stop keeping a mount alive between two of its processes. Without a process, its calls then fail at once."""
+    with suppress(BlockingIOError):
+        receiver.recv(1, socket.MSG_DONTWAIT)  # Linux closes the descriptor in the message
 
 
 def seal(path: Path) -> None:

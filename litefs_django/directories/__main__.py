@@ -24,7 +24,7 @@ def main(run_path: str, mounts: str) -> None:
         applications.use_issued_identity(config.https_identity)
     from litefs_django.directories import process
 
-    process.run([process.Mount(name, Path(path), descriptor) for name, path, descriptor in json.loads(mounts)])
+    process.run([process.Mount(name, Path(path), *descriptors) for name, path, *descriptors in json.loads(mounts)])
 
 
 if __name__ == "__main__":

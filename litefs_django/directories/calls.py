@@ -92,9 +92,7 @@ def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data:
     with database.connected() as connection:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
             changes = Changes(cursor, directory, data)
-            if changes.rows("PRAGMA user_version") == [(0,)]:
-                for sql in (*database.SCHEMA, f"PRAGMA user_version = {database.VERSION}"):
-                    changes.rows(sql)
+            _migrate(changes)
             is_first_attempt = _record_attempt(changes, call) == 1
             if is_first_attempt:
                 if data and database.is_on_litefs():
@@ -107,6 +105,17 @@ def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data:
             with suppress(MountError):  # LiteFS has stopped since, but the change is saved
                 txid = connection.database_file.last_txid()
     return Outcome(txid, seconds_until_sweep)
+
+
+def _migrate(changes: Changes) -> None:
+    """Create or update the tables. Each change checks them, because a restore or an import can bring old ones back."""
+    version = changes.tables_version()
+    if version > database.VERSION:
+        logger.error("cannot change the shared directories: a later release has written them (version %d)", version)
+        raise as_error(errno.EROFS)
+    for number, statements in enumerate(database.MIGRATIONS[version:], version + 1):
+        for sql in (*statements, f"PRAGMA user_version = {number}"):
+            changes.rows(sql)
 
 
 def _as_id_prefix(nanoseconds: int) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import secrets
 import stat
 import time
 from collections.abc import Sequence
@@ -12,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.directories.database import CHUNK_SIZE
-from litefs_django.directories.tree import Entry, Tree, as_error, split
+from litefs_django.directories.tree import Entry, Tree, as_error, new_id, split
 
 # Seconds until content without an entry is deleted.
 KEEP_REPLACED = 60  # so that running reads can finish
@@ -24,8 +23,8 @@ NO_FILE: Final = ""
 ANY_FILE: Final = None
 
 _ENTRIES = (
-    "litefs_entries (directory, parent, name, mode, size, modified, changed, content) "
-    "VALUES (%s, %s, %s, %s, %s, %s, %s, %s)"
+    "litefs_entries (directory, parent, name, mode, size, modified, changed, content, identity) "
+    "VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)"
 )
 _INSERT_CHUNK = "INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)"
 _INSERT_MARK = "INSERT OR IGNORE INTO litefs_marks (directory, mark) VALUES (%s, %s)"
@@ -42,7 +41,7 @@ class NewFile(NamedTuple):
 
 
 class Changes(Tree):
-    """One transaction. Nodes call these methods by name, so their names and the order of their arguments must stay.
+    """One transaction. Nodes call these methods by name. A node's own copy may be old, so they check each condition.
 
     `data` is the part of a file that comes with the call. A `content_id` is the random id of a file's chunks, as in
     `Entry.content`. database.py describes the tables.
@@ -64,9 +63,10 @@ class Changes(Tree):
 
         `replaces` is what the path must have until now: the id of a content, NO_FILE, or ANY_FILE for no condition.
         """
+        path = self._resolve(path)
         old = self.find(path)
         if old is not None and old.is_directory:
-            raise as_error(errno.EISDIR)
+            raise as_error(errno.EEXIST if stat.S_ISLNK(mode) else errno.EISDIR)
         current = old.content if old else NO_FILE
         if replaces is not ANY_FILE and replaces != current:
             raise as_error(errno.EEXIST if replaces == NO_FILE else errno.ESTALE)
@@ -75,7 +75,8 @@ class Changes(Tree):
         if self.rows("SELECT total(length(data)) FROM litefs_chunks WHERE content = %s", content_id) != [(size,)]:
             raise as_error(errno.EIO)
         self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content_id)
-        self._put(path, Entry(mode, size, modified, time.time_ns(), content_id), old)
+        identity = old.identity if old is not None and old.is_file else content_id
+        self._put(path, Entry(mode, size, modified, time.time_ns(), content_id, identity), old)
         if mark:
             self.add_marks([mark])
 
@@ -88,10 +89,11 @@ class Changes(Tree):
         chunks = []
         marks = []
         for file in starmap(NewFile, files):
-            content_id = secrets.token_hex(12)
+            content_id = new_id()
             parent, name = split(file.path)
             parents.add(parent)
-            entries.append((self.directory, parent, name, file.mode, file.size, file.modified, now, content_id))
+            entry = Entry(file.mode, file.size, file.modified, now, content_id, identity=content_id)
+            entries.append((self.directory, parent, name, *entry))
             for number, start in enumerate(range(0, file.size, CHUNK_SIZE)):
                 chunks.append((content_id, number, data[start : min(start + CHUNK_SIZE, file.size)]))
             marks.append((self.directory, file.mark))
@@ -110,25 +112,35 @@ class Changes(Tree):
             self._make_directories(split(path)[0])
             self.make_directory(path, 0o755)
 
-    def make_directory(self, path: str, mode: int) -> None:
+    def make_directory(self, path: str, mode: int, identity: str = "") -> None:
+        path = self._resolve(path)
         if self.find(path) is not None:
             raise as_error(errno.EEXIST)
         now = time.time_ns()
-        self._put(path, Entry(stat.S_IFDIR | mode, 0, now, now, None), None)
+        self._put(path, Entry(stat.S_IFDIR | mode, 0, now, now, None, identity or new_id()), None)
 
-    def remove(self, path: str, is_directory: bool) -> None:
+    def remove(self, path: str, is_directory: bool, only_if_empty: bool = False) -> None:
+        path = self._resolve(path)
         entry = self._get(path)
+        if only_if_empty and entry.size:
+            raise as_error(errno.ENOTEMPTY)
         self._check_replaceable(path, entry, is_directory=is_directory)
         self._delete(path, entry)
         self._touch(split(path)[0])
         if entry.content:
             self._expire(entry.content, KEEP_REPLACED)
 
-    def rename(self, old: str, new: str) -> None:
+    def rename(self, old: str, new: str, may_replace: bool = True) -> None:
+        old = self._resolve(old)
+        new = self._resolve(new)
         entry = self._get(old)
-        if f"{new}/".startswith(f"{old}/"):
-            raise as_error(errno.EINVAL)
         replaced = self.find(new)
+        if replaced is not None and not may_replace:
+            raise as_error(errno.EEXIST)
+        if new == old:
+            return
+        if new.startswith(f"{old}/"):
+            raise as_error(errno.EINVAL)
         if replaced is not None:
             self._check_replaceable(new, replaced, is_directory=entry.is_directory)
         descendants = list(self.descendants(old))
@@ -139,8 +151,13 @@ class Changes(Tree):
             self._delete(path, descendant)
             self._write(new + path.removeprefix(old), descendant)
 
-    def set_attributes(self, path: str, permissions: int | None, modified: int | None) -> None:
-        self._write(path, self._get(path).with_attributes(permissions, modified))
+    def set_attributes(self, path: str, permissions: int | None, modified: int | None, identity: str = "") -> None:
+        """Change an entry. With `identity`, raise ESTALE if another one has taken its name."""
+        path = self._resolve(path)
+        entry = self._get(path)
+        if identity and identity != entry.identity:
+            raise as_error(errno.ESTALE)
+        self._write(path, entry.with_attributes(permissions, modified))
 
     def add_marks(self, marks: Sequence[str]) -> None:
         for mark in marks:
@@ -169,6 +186,12 @@ class Changes(Tree):
     def seconds_until_sweep(self) -> float | None:
         ((expires,),) = self.rows("SELECT min(expires) FROM litefs_unlinked")
         return None if expires is None else max(0.0, expires - time.time())
+
+    def _resolve(self, path: str) -> str:
+        full = self.full_path(path)
+        if full is None:
+            raise as_error(errno.ENOENT)
+        return full
 
     def _get(self, path: str) -> Entry:
         entry = self.find(path)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.directories import links
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, Tree, as_error, split
@@ -22,7 +23,8 @@ from litefs_django.directories.tree import Entry, Tree, as_error, split
 _OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
 _BATCH_FILES = 500
 
-NOT_A_FILE = "it is a link, a pipe or a device"
+NOT_A_FILE = "it is a pipe, a socket or a device"
+OUTER_DIRECTORY = "it is a link to a directory outside, whose files no other node would get"
 NOT_UTF8 = "its name is not UTF-8"
 
 
@@ -35,20 +37,29 @@ class Brought:
     failures: dict[str, str] = field(default_factory=dict)
 
 
-def bring_along(store: Store, directory: str | Path, report: Callable[[int, int], None] | None = None) -> Brought:
-    """Copy each local file and empty directory once, so that one which the site deletes does not come back.
+def bring_along(
+    store: Store,
+    directory: str | Path,
+    report: Callable[[int, int], None] | None = None,
+    root: Path | None = None,
+    source_of: Callable[[str], str] = str,
+) -> Brought:
+    """Copy each local file, link and empty directory once, so that one which the site deletes does not come back.
 
     Replace nothing. Raise OSError if the cluster cannot save anything. Call `report(done, total)` for each entry.
+    `root` is the directory's real path, if a mount hides it there. `source_of(path)` is what to copy for a path.
     """
+    root = root or Path(os.path.realpath(directory))
     brought = Brought()
     total = sum(1 for _ in _walk(str(directory), failures={}))
-    batch = _Batch(store, brought)
+    batch = _Batch(store, root, brought)
     for done, (name, path) in enumerate(_walk(str(directory), brought.failures)):
         if report is not None:
             report(done, total)
-        is_added = batch.add(name, path)
+        source = source_of(path)
+        is_added = batch.add(name, source)
         if not is_added:
-            _bring(store, name, path, brought)
+            _bring(store, root, name, source, brought)
     batch.save()
     return brought
 
@@ -63,8 +74,9 @@ class _SmallFile(NamedTuple):
 class _Batch:
     """Stores small files together, because a commit costs more than reading a hundred of them."""
 
-    def __init__(self, store: Store, brought: Brought) -> None:
+    def __init__(self, store: Store, root: Path, brought: Brought) -> None:
         self._store = store
+        self._root = root
         self._brought = brought
         self._files: list[_SmallFile] = []
         self._size = 0
@@ -110,14 +122,17 @@ class _Batch:
                 return
         # Some name is taken, or has been. Each file then gets its own result.
         for file in missing:
-            _bring(self._store, file.name, file.local_path, self._brought)
+            _bring(self._store, self._root, file.name, file.local_path, self._brought)
 
 
-def _bring(store: Store, name: str, path: str, brought: Brought) -> None:
+def _bring(store: Store, root: Path, name: str, path: str, brought: Brought) -> None:
     """Copy one entry, and record the result. Raise OSError if the cluster cannot save anything."""
     try:
-        if stat.S_ISDIR(os.lstat(path).st_mode):
+        mode = os.lstat(path).st_mode
+        if stat.S_ISDIR(mode):
             _bring_directory(store, name)
+        elif stat.S_ISLNK(mode):
+            _bring_link(store, root, name, path, brought)
         else:
             _bring_file(store, name, path, brought)
     except UnicodeError:
@@ -147,7 +162,7 @@ def fingerprint(directory: str) -> str:
 
 
 def _walk(directory: str, failures: dict[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of each file and empty directory. Add unreadable directories to `failures`."""
+    """Yield the name and the path of each file, link and empty directory. Add unreadable ones to `failures`."""
 
     def record(error: OSError) -> None:
         failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
@@ -156,8 +171,8 @@ def _walk(directory: str, failures: dict[str, str]) -> Iterator[tuple[str, str]]
         relative = os.path.relpath(parent, directory)
         if parent != directory and not directories and not files:
             yield relative, parent
-        links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
-        for name in sorted(files + links):
+        linked = [name for name in directories if os.path.islink(f"{parent}/{name}")]
+        for name in sorted(files + linked):
             yield f"{relative}/{name}".removeprefix("./"), f"{parent}/{name}"
 
 
@@ -169,10 +184,33 @@ def _bring_directory(store: Store, name: str) -> None:
         store.change("add_marks", [mark])
 
 
+def _bring_link(store: Store, root: Path, name: str, path: str, brought: Brought) -> None:
+    """Copy the link itself. Its target may be a secret."""
+    target = os.readlink(path)
+    if os.path.isdir(path) and not Path(os.path.realpath((root / name).parent / target)).is_relative_to(root):
+        brought.failures[name] = OUTER_DIRECTORY
+        return
+    stored = links.to_stored(target, root)
+    mark = _mark(f"{name}\0", stored)
+    if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
+        return
+    _refuse_reserved(name)
+    _make_directories(store, split(f"/{name}")[0])
+    with suppress(FileExistsError):  # compare below
+        store.add_link(f"/{name}", stored, os.lstat(path).st_mtime_ns, mark)
+        brought.copied.append(name)
+        return
+    entry = store.find(f"/{name}")
+    if entry is not None and entry.is_link and store.read_link(entry) == stored:
+        store.change("add_marks", [mark])
+    else:
+        brought.conflicts.append(name)
+
+
 def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
-        brought.failures[name] = NOT_A_FILE  # a link may lead to a secret
+        brought.failures[name] = NOT_A_FILE
         return
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
@@ -222,7 +260,7 @@ def _make_directories(store: Store, path: str) -> None:
 def stored_digest(store: Store, path: str) -> bytes | None:
     """Return the SHA-256 of a shared file; None if there is none."""
     entry = store.find(path)
-    if entry is None or entry.is_directory:
+    if entry is None or not entry.is_file:
         return None
     digest = hashlib.sha256()
     for offset in range(0, entry.size, PART_SIZE):
@@ -239,19 +277,26 @@ def directory_names(copy: Path) -> list[str]:
 
 
 def write_out(store: Store, target: Path) -> int:
-    """Write all files into a new local directory, and return their number. Use it only on a copy of the database."""
+    """Write all files and links into a new local directory, and return their number. Use a copy of the database."""
     target.mkdir(parents=True)
     count = 0
+    directories = {""}
     for name, entry in store.query(lambda tree: list(tree.descendants(""))):
-        path = Path(f"{target}{name}")
-        if ".." in path.relative_to(target).parts:  # only a forged database has such a name
+        parent, last = split(name)
+        # Only a forged database has such a name. Its parent could be a link to any place.
+        if parent not in directories or last in (".", ".."):
             raise as_error(errno.EINVAL)
+        path = Path(f"{target}{name}")
         if entry.is_directory:
             path.mkdir()
+            directories.add(name)
             continue
-        with path.open("xb") as file:
-            store.copy(entry, file)
-        path.chmod(entry.mode & 0o777 | stat.S_IRUSR)
-        os.utime(path, ns=(entry.modified, entry.modified))
+        if entry.is_link:
+            path.symlink_to(links.for_copy(store.read_link(entry), name))
+        else:
+            with path.open("xb") as file:
+                store.copy(entry, file)
+            path.chmod(entry.mode & 0o777 | stat.S_IRUSR)
+        os.utime(path, ns=(entry.modified, entry.modified), follow_symlinks=False)
         count += 1
     return count

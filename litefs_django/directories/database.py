@@ -15,11 +15,12 @@ from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 
 ALIAS = DIRECTORIES_DATABASE.alias
 NAME = DIRECTORIES_DATABASE.name
-VERSION = 1  # of the tables, in PRAGMA user_version
+VERSION = 2  # of the tables, in PRAGMA user_version
 CHUNK_SIZE = 1 << 17  # bytes; Linux reads as much at once
 
-SCHEMA = (
-    # A path is `parent`/`name`. Both are empty for the root. Only a file has `content`, the random id of its chunks.
+_VERSION_1 = (
+    # A path is `parent`/`name`. Both are empty for the root. `content` is the random id of the chunks of a file or a
+    # symbolic link.
     """CREATE TABLE litefs_entries (
         directory TEXT, parent TEXT, name TEXT, mode INTEGER, size INTEGER, modified INTEGER, changed INTEGER,
         content TEXT, PRIMARY KEY (directory, parent, name)
@@ -33,6 +34,13 @@ SCHEMA = (
     # The changes of the last day. An id begins with its time.
     "CREATE TABLE litefs_calls (id TEXT PRIMARY KEY, attempts INTEGER) WITHOUT ROWID",
 )
+_VERSION_2 = (
+    # A random id that an entry keeps when it is renamed. tree.py derives one for the entries of version 1.
+    "ALTER TABLE litefs_entries ADD COLUMN identity TEXT",
+    "UPDATE litefs_entries SET identity = hex(parent || '/' || name) WHERE content IS NULL AND name > ''",
+    "CREATE UNIQUE INDEX litefs_entries_identity ON litefs_entries (directory, identity) WHERE content IS NULL",
+)
+MIGRATIONS = (_VERSION_1, _VERSION_2)  # the statements that lead to each version
 
 _OPTIONS = {"init_command": "PRAGMA cache_size = -400"}  # kB; Linux has the pages, too
 

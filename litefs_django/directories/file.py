@@ -9,14 +9,14 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import IO
 
 from litefs_django import conf
 from litefs_django.directories import calls
 from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE, Store
-from litefs_django.directories.tree import Entry, as_error
+from litefs_django.directories.tree import Entry, as_error, split
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -25,6 +25,7 @@ _OUTDATED = "outdated"  # no content has this id, so as `replaces` it always cau
 _CONFLICTS = (errno.ESTALE, errno.EEXIST)
 _REASONS = {
     errno.ESTALE: "another node has changed or deleted it",
+    errno.ENOENT: "another node has removed its directory",
     errno.EEXIST: "another node has created it",
     errno.EROFS: "there is no primary",
     errno.EFBIG: f"the limit for a file is {MAX_FILE_SIZE >> 30} GiB",
@@ -151,7 +152,7 @@ class File:
         for attempt in range(1, _APPEND_ATTEMPTS + 1):
             self._store.catch_up(path)
             newest = self._store.find(path)
-            if newest is None or newest.is_directory:
+            if newest is None or not newest.is_file:
                 raise as_error(errno.ESTALE)
             if start == self.entry.size:  # nothing was written, as by touch()
                 return
@@ -184,9 +185,15 @@ class File:
         with self.lock:
             if not self.error and self.path is not None:
                 what = "may not be" if number == errno.EIO else "was not"
-                name = f"{self._store.name}{self.path}"
+                name = self._describe(self.path)
                 logger.error("%r %s saved: %s", name, what, reason or _REASONS.get(number) or os.strerror(number))
             self.error = self.error or number
+
+    def _describe(self, path: str) -> str:
+        with suppress(OSError):  # the store has logged it
+            if full := self._store.full_path(path):
+                return f"{self._store.name}{full}"
+        return f"{self._store.name}/.../{split(path)[1]}"
 
     def take_copy(self) -> IO[bytes] | None:
         """Return the temporary copy, which the caller must close. Call this when no handle is left."""

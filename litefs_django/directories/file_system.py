@@ -7,10 +7,11 @@ import itertools
 import os
 import stat
 import time
+from pathlib import Path
 
 from litefs_django import conf
 from litefs_django.db.handed_out.upload_names import DELETED, marker
-from litefs_django.directories import fuse
+from litefs_django.directories import fuse, links
 from litefs_django.directories.file import File
 from litefs_django.directories.fuse import Request
 from litefs_django.directories.handles import Handle, Handles
@@ -19,7 +20,9 @@ from litefs_django.directories.namespace import Namespace
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import NEW_ROOT, Entry, as_error, split
 
-_MARKS = f"/{DELETED}".removesuffix("/")  # a hidden directory with an empty file for each name that was used
+# A hidden directory with an empty file for each name that was used. With this identity, a file's path is its mark.
+_MARKS = NEW_ROOT._replace(identity=DELETED.removesuffix("/"))
+_MARKS_PATH = f"/{_MARKS.identity}"
 _MAX_REMOVERS = 1000
 _RENAME_NOREPLACE = 1
 _MAX_TIME = 2**63 - 1  # nanoseconds, in the year 2262; the largest number that SQLite stores
@@ -28,17 +31,19 @@ _MAX_TIME = 2**63 - 1  # nanoseconds, in the year 2262; the largest number that 
 class FileSystem:
     """One mount. Its methods run in many threads.
 
-    `handle` is the number that `open`, `create` or `open_directory` has chosen.
+    `handle` is the number that `open`, `create` or `open_directory` has chosen. Inodes and handles count up from
+    `first_number`. `root` is the path of the mount, and `device` is its st_dev.
     """
 
-    def __init__(self, store: Store) -> None:
-        self.names = Namespace(store)
+    def __init__(self, store: Store, root: Path, device: int, first_number: int = fuse.ROOT + 1) -> None:
+        self.names = Namespace(store, first_number)
         self._store = store
+        self._root = root
         self._inodes = self.names.inodes
-        self._handles = Handles()
-        self._listing_numbers = itertools.count(1)
+        self._handles = Handles(device, first_number)
+        self._listing_numbers = itertools.count(first_number)
         self._listings: dict[int, list[tuple[str, int]]] = {}  # the names and modes of each open directory
-        self._removers: dict[int, tuple[str, int]] = {}  # by thread: the mark of its last removal, and the time
+        self._removers: dict[int, tuple[str, int]] = {}  # by thread: the path of its last removal, and the time
         self._reopening: set[tuple[int, str | None]] = set()  # each thread and path whose open() has raised ESTALE
 
     def _inode(self, request: Request) -> Inode:
@@ -59,28 +64,29 @@ class FileSystem:
             self._reopening.discard((request.thread, path))
         if inode is None:
             raise as_error(errno.ENOENT)
-        return fuse.as_name(inode.number, inode.entry)
+        return fuse.as_name(inode.number, self._as_shown(inode.entry))
 
     def _find_reserved(self, path: str, thread: int) -> Inode | None:
         """Return the directory of the marks, or a mark in it.
 
         If the mark is for the thread's last removal, it has the time of that, so SharedStorage can allow a replacement.
         """
-        if path == _MARKS:
+        if path == _MARKS_PATH:
             with self._inodes.lock:
-                return self._inodes.assign(path, NEW_ROOT)
-        mark = path[1:]
+                return self._inodes.assign(path, _MARKS)
         self._store.catch_up_with_rows(path)
-        if not self._store.has_mark(mark, path):
+        if not self._store.has_mark(path, path):
             return None
-        own_mark, removed_at = self._removers.get(thread, ("", 0))
+        removed, removed_at = self._removers.get(thread, ("", 0))
+        full = self._store.full_path(removed)
+        is_own = bool(full and marker(full[1:]) == path)
         with self._inodes.lock:
-            return self._inodes.add(None, Entry(stat.S_IFREG, 0, removed_at if own_mark == mark else 0, 0, None))
+            return self._inodes.add(None, Entry(stat.S_IFREG, 0, removed_at if is_own else 0, 0, None))
 
     def _record_removal(self, path: str, thread: int) -> None:
         if len(self._removers) > _MAX_REMOVERS:
             self._removers.clear()
-        self._removers[thread] = (marker(path[1:]), time.time_ns())
+        self._removers[thread] = (path, time.time_ns())
 
     def forget(self, request: Request, lookups: int) -> None:
         with self._inodes.lock:
@@ -92,8 +98,24 @@ class FileSystem:
                 self._inodes.forget(number, lookups)
 
     def make_directory(self, request: Request, mode: int, name: str) -> bytes:
-        inode = self.names.make_directory(_checked_new(self._path(request, name)), stat.S_IMODE(mode))
+        _checked_new(self._path(request, name))
+        inode = self.names.make_directory(self._inode(request), name, stat.S_IMODE(mode))
         return fuse.as_name(inode.number, inode.entry)
+
+    def make_link(self, request: Request, data: memoryview) -> bytes:
+        name, target = fuse.parse_link(data)
+        inode = self.names.make_link(_checked_new(self._path(request, name)), links.to_stored(target, self._root))
+        return fuse.as_name(inode.number, self._as_shown(inode.entry))
+
+    def read_link(self, request: Request) -> bytes:
+        return self._target(self._inode(request).entry)
+
+    def _target(self, entry: Entry) -> bytes:
+        return os.fsencode(links.for_mount(self._store.read_link(entry), self._root))
+
+    def _as_shown(self, entry: Entry) -> Entry:
+        """Give a link the size of its target on this node. Programs choose their buffer by that."""
+        return entry._replace(size=len(self._target(entry))) if entry.is_link else entry
 
     def remove_directory(self, request: Request, name: str) -> None:
         self.names.remove_directory(self._path(request, name))
@@ -104,14 +126,16 @@ class FileSystem:
         self._record_removal(path, request.thread)
 
     def rename(self, request: Request, new_parent: int, name: str, new_name: str) -> None:
-        old = self._path(request, name)
-        self.names.rename(old, _checked_new(self.names.path_of(self._inodes.get(new_parent), new_name)))
-        self._record_removal(old, request.thread)
+        self.rename_with_flags(request, new_parent, 0, name, new_name)
 
     def rename_with_flags(self, request: Request, new_parent: int, flags: int, name: str, new_name: str) -> None:
-        if flags & ~_RENAME_NOREPLACE:  # Linux itself checks this one
+        if flags & ~_RENAME_NOREPLACE:
             raise as_error(errno.EINVAL)
-        self.rename(request, new_parent, name, new_name)
+        old = self._path(request, name)
+        parent = self._inodes.get(new_parent)
+        _checked_new(self.names.path_of(parent, new_name))
+        self.names.rename(old, parent, new_name, may_replace=not flags)
+        self._record_removal(old, request.thread)
 
     def open_directory(self, request: Request) -> bytes:
         return fuse.as_handle(next(self._listing_numbers))
@@ -130,12 +154,11 @@ class FileSystem:
     def get_attributes(self, request: Request) -> bytes:
         inode = self._inode(request)
         # A working directory and the root are used without a lookup.
-        if isinstance(inode, Directory) and inode.path is not None:
-            stored = self._store.find(inode.path)
-            if stored is not None and stored.is_directory:
-                inode.entry = stored
+        if isinstance(inode, Directory):
+            inode.entry = self._store.find(inode.entry.identity) or inode.entry
         is_replaced = isinstance(inode, File) and self._inodes.at(inode.path or "") is not inode
-        return fuse.as_attributes(inode.number, inode.entry, links=0 if inode.path is None or is_replaced else 1)
+        names = 0 if inode.path is None or is_replaced else 1
+        return fuse.as_attributes(inode.number, self._as_shown(inode.entry), links=names)
 
     def set_attributes(
         self,
@@ -270,7 +293,7 @@ class FileSystem:
 
 
 def _is_reserved(path: str) -> bool:
-    return _MARKS in (path, split(path)[0])
+    return path == _MARKS_PATH or split(path)[0] == _MARKS.identity
 
 
 def _checked_new(path: str) -> str:

@@ -6,6 +6,7 @@ libfuse's simple API has one inode for each path, and its other API has no bindi
 from __future__ import annotations
 
 import errno
+import fcntl
 import logging
 import mmap
 import os
@@ -49,7 +50,8 @@ _UNKNOWN_INODE = 0xFFFFFFFF
 _REQUEST = struct.Struct("=4xIQQI4xI4x")  # opcode, id, inode, user, thread
 _REPLY = struct.Struct("=IiQ")  # length, error, id
 _INIT = 26
-_REFUSED = {6: errno.EPERM, 13: errno.EPERM, 39: errno.ENOTTY}  # symbolic link, link, ioctl()
+_REFUSED = {13: errno.EPERM, 39: errno.ENOTTY}  # link(), ioctl()
+_CLONE = 0x8004E500  # FUSE_DEV_IOC_CLONE
 
 
 class Request(NamedTuple):
@@ -75,6 +77,8 @@ _OPERATIONS = {
     2: _Operation("forget", "Q", has_reply=False),
     3: _Operation("get_attributes"),
     4: _Operation("set_attributes", "I4xQQ16xq12xI4xI4xII"),
+    5: _Operation("read_link"),
+    6: _Operation("make_link", has_data=True),
     8: _Operation("make_node", "I12x", names=1),
     9: _Operation("make_directory", "I4x", names=1),
     10: _Operation("remove_file", names=1),
@@ -116,6 +120,17 @@ def mount(path: Path, options: Iterable[str]) -> int:
     # If a child inherited the descriptor, calls would hang after this process dies, instead of failing.
     os.set_inheritable(device, False)
     return device
+
+
+def clone(device: int) -> int:
+    """Return another descriptor for the same requests. When it is closed, those that it has not answered fail."""
+    copy = os.open("/dev/fuse", os.O_RDWR)
+    try:
+        fcntl.ioctl(copy, _CLONE, struct.pack("=I", device))
+    except BaseException:
+        os.close(copy)
+        raise
+    return copy
 
 
 class Server:
@@ -217,6 +232,12 @@ def _decode_name(name: bytes) -> str:
         return name.decode()
     except UnicodeDecodeError:
         raise as_error(errno.EILSEQ) from None
+
+
+def parse_link(data: memoryview) -> tuple[str, str]:
+    """Return the name and the target of a new symbolic link."""
+    name, target, _ = bytes(data).split(b"\0", 2)
+    return _decode_name(name), os.fsdecode(target)
 
 
 def parse_forgotten(data: memoryview) -> Iterable[tuple[int, int]]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from litefs_django import conf
 from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
 from litefs_django.directories.file import File
-from litefs_django.directories.tree import split
+from litefs_django.directories.tree import as_error, split
 
 _SQLITE_FLAGS = os.O_RDWR | os.O_NOFOLLOW  # of a database (os_unix.c); mkstemp() adds O_EXCL
 _EXIT_CODE_INDEX = 49  # among the fields of /proc/PID/stat after the program's name (proc_pid_stat(5))
@@ -59,14 +59,18 @@ class Handle:
 
 
 class Handles:
-    """The handles of one mount. The methods raise OSError."""
+    """The handles of one mount, whose st_dev is `device`. The methods raise OSError."""
 
-    def __init__(self) -> None:
-        self._numbers = itertools.count(1)
+    def __init__(self, device: int, first_number: int) -> None:
+        self._device = device
+        self._numbers = itertools.count(first_number)
         self._handles: dict[int, Handle] = {}
 
     def __getitem__(self, number: int) -> Handle:
-        return self._handles[number]
+        try:
+            return self._handles[number]
+        except KeyError:  # a process that has died has opened it
+            raise as_error(errno.ESTALE) from None
 
     def add(self, file: File, thread: int, flags: int, *, is_created: bool) -> Handle:
         has_changed = is_created or bool(flags & os.O_TRUNC)
@@ -113,7 +117,7 @@ class Handles:
         file = handle.file
         if file.path is None or len(self._writers_of(file)) > 1:
             return False
-        can_write = _can_write(thread, split(file.path)[1], file.number)
+        can_write = _can_write(thread, split(file.path)[1], self._device, file.number)
         return can_write and len(self._writers_of(file)) == 1  # another thread may have opened the file since
 
     def _is_needed_by_others(self, file: File) -> bool:
@@ -171,18 +175,29 @@ def _was_killed(thread: int) -> bool:
     return False
 
 
-def _can_write(thread: int, name: str, inode: int) -> bool:
+def _can_write(thread: int, name: str, device: int, inode: int) -> bool:
     """Return True if the thread's process has a descriptor that can write this file, besides one that it is closing."""
     with suppress(OSError):
         for descriptor in os.listdir(f"/proc/{thread}/fd"):
             with suppress(FileNotFoundError):  # another thread has closed it
-                # A stat() of each file could hang. Linux before 5.14 shows no "ino".
+                # A stat() of each file could hang.
                 if os.readlink(f"/proc/{thread}/fd/{descriptor}").endswith((f"/{name}", f"/{name} (deleted)")):
                     fields = _read_fields(f"/proc/{thread}/fdinfo/{descriptor}")
                     is_writable = int(fields.get(b"flags", b"0"), 8) & os.O_ACCMODE != os.O_RDONLY
-                    if is_writable and int(fields.get(b"ino", inode)) == inode:
+                    has_number = int(fields.get(b"ino", 0)) == inode  # Linux before 5.14 shows none
+                    if is_writable and has_number and _device_of(int(fields[b"mnt_id"]), thread) == device:
                         return True
     return False
+
+
+def _device_of(mount_id: int, thread: int) -> int | None:
+    """Return the st_dev of a mount, by its id for that thread, which may have other mounts than this one."""
+    with open(f"/proc/{thread}/mountinfo", "rb") as mounts:
+        for line in mounts:
+            number, _, device, _ = line.split(b" ", 3)
+            if int(number) == mount_id:
+                return os.makedev(*map(int, device.split(b":")))
+    return None
 
 
 def sees_other_users() -> bool:

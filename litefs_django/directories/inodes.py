@@ -1,4 +1,7 @@
-"""The inodes that Linux has for a shared directory, and the path of each."""
+"""The inodes that Linux has for a shared directory, and the path of each.
+
+A path here is the identity of a directory with one name (tree.py), so it stays valid when a parent is renamed.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,12 @@ _MAX_CLOSED = 1000
 
 @dataclass(eq=False, slots=True)
 class Directory:
-    """The inode of a directory."""
+    """The inode of a directory. It stands for `entry.identity`, wherever another node moves that."""
 
     number: int
-    path: str | None  # None once this node has removed it
+    path: str | None  # where Linux has it; None once this node has removed it
     entry: Entry
+    parent: int = ROOT  # the inode in which Linux has it
     lookups: int = 0  # the replies that Linux has not forgotten
 
 
@@ -40,11 +44,11 @@ class Inodes:
     `lock` is reentrant.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, first_number: int) -> None:
         self.lock = threading.Condition()
         self.open_files: set[File] = set()
         self._store = store
-        self._numbers = itertools.count(ROOT + 1)
+        self._numbers = itertools.count(first_number)
         self._by_number: dict[int, Inode] = {ROOT: Directory(ROOT, "", NEW_ROOT, lookups=1)}
         self._by_path: dict[str, Inode] = {}  # the newest one
         self._closed: OrderedDict[File, None] = OrderedDict()  # in the order of their last use
@@ -61,30 +65,35 @@ class Inodes:
         return self._by_path.get(path)
 
     def wait_for_path(self, inode: Inode, name: str = "") -> str | None:
-        """Return the inode's path, or that of a name in it, once this node neither renames nor removes that."""
-        while inode.path is not None:
-            path = f"{inode.path}/{name}" if name else inode.path
-            if not any(is_within(path, moved) for moved in self._moving):
+        """Return the inode's path, or that of a name in it, once this node neither renames nor removes it."""
+        while True:
+            path = inode.path
+            if isinstance(inode, Directory):
+                path = f"{inode.entry.identity}/{name}" if name else inode.entry.identity
+            if path not in self._moving:
                 return path
             self.lock.wait()
-        return None
 
-    def assign(self, path: str, entry: Entry) -> Inode:
-        """Return the inode for an entry of the database, and count that as a lookup."""
+    def assign(self, path: str, entry: Entry, parent: int = ROOT) -> Inode:
+        """Return the inode for an entry of the database, and count that as a lookup.
+
+        A directory that another node has moved gets a second inode. Linux allows only one place for the first, and
+        cannot move it during a rename() (fs/dcache.c: __d_unalias).
+        """
         inode = self._by_path.get(path)
         if isinstance(inode, File) and inode.has_content_of(entry):
             inode.refresh(entry)
-        elif isinstance(inode, Directory) and entry.is_directory:
+        elif isinstance(inode, Directory) and (inode.entry.identity, inode.parent) == (entry.identity, parent):
             inode.entry = entry
         else:
-            return self.add(path, entry)
+            return self.add(path, entry, parent)
         self._count_lookup(inode)
         return inode
 
-    def add(self, path: str | None, entry: Entry) -> Inode:
+    def add(self, path: str | None, entry: Entry, parent: int = ROOT) -> Inode:
         """Return a new inode, which replaces the path's old one, and count that as a lookup."""
         number = next(self._numbers)
-        inode = Directory(number, path, entry) if entry.is_directory else File(self._store, number, path, entry)
+        inode = Directory(number, path, entry, parent) if entry.is_directory else File(self._store, number, path, entry)
         self._by_number[number] = inode
         if path is not None:
             self._by_path[path] = inode
@@ -152,40 +161,35 @@ class Inodes:
         return True
 
     @contextmanager
-    def moving(self, old: str, new: str | None = None) -> Iterator[None]:
-        """Rename or remove a path if the block succeeds. Meanwhile, no file at or below these paths is used by name."""
+    def moving(self, old: str, new: str | None = None, new_parent: int = ROOT) -> Iterator[None]:
+        """Rename or remove a path if the block succeeds. Meanwhile, no file at these paths is used by name."""
         paths = [old] if new is None else [old, new]
         with ExitStack() as stack:
             with self.lock:
                 self._moving += paths
                 stack.callback(self._end_move, paths)
-                files = [file for file in self.open_files if any(is_within(file.path, path) for path in paths)]
+                files = [file for file in self.open_files if file.path in paths]
             # The locks keep them from being saved. A fixed order avoids a deadlock with another move.
             for file in sorted(files, key=lambda file: file.number):
                 stack.enter_context(file.lock)
             yield
             with self.lock:
+                if isinstance(directory := self.at(old), Directory):
+                    directory.parent = new_parent
                 if new is not None:
                     self._move(new, None)  # it is replaced
                 self._move(old, new)
 
     def _move(self, old: str, new: str | None) -> None:
-        # A site can have a directory for each upload, so avoid a search of all inodes.
-        has_children = new is not None and isinstance(self.at(old), Directory)
-        candidates = self._by_number.values() if has_children else {self.at(old), *self.open_files, *self._closed}
-        for inode in [inode for inode in candidates if inode is not None and is_within(inode.path, old)]:
-            assert inode.path is not None
-            had_name = self.take_name(inode)
-            inode.path = None if new is None else new + inode.path.removeprefix(old)
-            if had_name and inode.path is not None:
-                self._by_path[inode.path] = inode
+        for inode in {self.at(old), *self.open_files, *self._closed}:
+            if inode is not None and inode.path == old:
+                had_name = self.take_name(inode)
+                inode.path = new
+                if had_name and new is not None:
+                    self._by_path[new] = inode
 
     def _end_move(self, paths: list[str]) -> None:
         with self.lock:
             for path in paths:
                 self._moving.remove(path)
             self.lock.notify_all()
-
-
-def is_within(path: str | None, directory: str) -> bool:
-    return path is not None and (path == directory or path.startswith(f"{directory}/"))

@@ -21,7 +21,7 @@ _MAX_LOGGED = 10  # local files that could not be copied
 _REPORT_INTERVAL = 5.0  # seconds
 _CONFLICT = "a different file has this name"
 # These last until the local files change.
-_LASTING = {copying.NOT_A_FILE, copying.NOT_UTF8, _CONFLICT}
+_LASTING = {copying.NOT_A_FILE, copying.NOT_UTF8, copying.OUTER_DIRECTORY, _CONFLICT}
 
 
 def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
@@ -31,6 +31,8 @@ def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
     try:
         fingerprint = copying.fingerprint(local)
         problems = _read_record(record, fingerprint)
+        if problems and not _LASTING.issuperset(problems.values()):  # up to format 10, links were left out
+            problems = None
         # The record can outlive the database. The mark shows that this database has had the files.
         mark = fingerprint[:32]
         has_files = bool(os.listdir(local))
@@ -53,7 +55,7 @@ def _copy(store: Store, mount_path: Path, local: str) -> dict[str, str]:
     """Copy the local files. Return the reason for each one that was left out."""
     store.catch_up("")
     progress = _Progress(mount_path)
-    brought = copying.bring_along(store.observed(progress.repeat), local, progress.report)
+    brought = copying.bring_along(store.observed(progress.repeat), local, progress.report, mount_path)
     if brought.copied:
         logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
     return brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)

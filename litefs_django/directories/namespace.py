@@ -12,7 +12,7 @@ from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.file import File
 from litefs_django.directories.inodes import Directory, Inode, Inodes
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry, as_error, split
+from litefs_django.directories.tree import Entry, as_error, new_id, split
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -20,8 +20,8 @@ logger = logging.getLogger("litefs_django.directories")
 class Namespace:
     """Finds, creates and renames inodes. All methods raise OSError. Each inode that they return counts as a lookup."""
 
-    def __init__(self, store: Store) -> None:
-        self.inodes = Inodes(store)
+    def __init__(self, store: Store, first_number: int) -> None:
+        self.inodes = Inodes(store, first_number)
         self._store = store
 
     def path_of(self, inode: Inode, name: str = "") -> str:
@@ -55,7 +55,7 @@ class Namespace:
                 state = (path, known, None if known is None else known.entry.content)
                 if state == state_before_query:
                     if entry is not None:
-                        return self.inodes.assign(path, entry)
+                        return self.inodes.assign(path, entry, parent.number)
                     if isinstance(known, File):  # another node has deleted it
                         self.inodes.take_name(known)
                     return None
@@ -76,6 +76,8 @@ class Namespace:
             raise as_error(errno.EEXIST)
         if isinstance(file, Directory):
             raise as_error(errno.EISDIR)
+        if file is not None and file.entry.is_link:  # another node has just created it
+            raise as_error(errno.ESTALE)  # Linux looks up the name again
         with self.inodes.lock:
             if file is None:
                 now = time.time_ns()
@@ -111,11 +113,22 @@ class Namespace:
         file = None if path is None else self.inodes.at(path)
         return file if isinstance(file, File) and file.is_unsaved else None
 
-    def make_directory(self, path: str, permissions: int) -> Inode:
-        self._store.change("make_directory", path, permissions, paths=[path])
+    def _has_unsaved_children(self, path: str) -> bool:
+        directory = self.inodes.at(path)  # Linux has just looked it up
+        return isinstance(directory, Directory) and bool(self._unsaved_children(directory.entry.identity))
+
+    def make_directory(self, parent: Inode, name: str, permissions: int) -> Inode:
+        path = self.path_of(parent, name)
+        identity = new_id()
+        self._store.change("make_directory", path, permissions, identity, paths=[path, identity])
         now = time.time_ns()
         with self.inodes.lock:
-            return self.inodes.add(path, Entry(stat.S_IFDIR | permissions, 0, now, now, None))
+            return self.inodes.add(path, Entry(stat.S_IFDIR | permissions, 0, now, now, None, identity), parent.number)
+
+    def make_link(self, path: str, target: bytes) -> Inode:
+        entry = self._store.add_link(path, target, time.time_ns())
+        with self.inodes.lock:
+            return self.inodes.add(path, entry)
 
     def remove_file(self, path: str) -> None:
         with self.inodes.moving(path):
@@ -123,42 +136,60 @@ class Namespace:
                 self._store.change("remove", path, False, paths=[path])
 
     def remove_directory(self, path: str) -> None:
-        if self._unsaved_children(path):
+        if self._has_unsaved_children(path):
             raise as_error(errno.ENOTEMPTY)
         with self.inodes.moving(path):
             self._store.change("remove", path, True, paths=[path])
 
-    def rename(self, old: str, new: str) -> None:
-        if self._unsaved_children(new):
+    def rename(self, old: str, new_parent: Inode, new_name: str, *, may_replace: bool) -> None:
+        new = self.path_of(new_parent, new_name)
+        if new == old:  # through two inodes of one directory
+            return
+        if self._has_unsaved_children(new):
             raise as_error(errno.ENOTEMPTY)
-        with self.inodes.moving(old, new):
+        with self.inodes.moving(old, new, new_parent.number):
             unsaved = self._find_unsaved(old)
-            if unsaved is not None and self._is_only_here(old):
-                # The database has nothing to rename. The file replaces `new` when it is saved.
+            if unsaved is not None and not may_replace:
+                unsaved.save()  # only the primary can give it the name
+            elif unsaved is not None and (self._is_only_here(old) or self._remove_if_empty(old)):
+                # The database has nothing to rename. Other nodes keep the content of `new` until the file is saved.
                 unsaved.replaces = ANY_FILE
-            elif unsaved is not None and self._is_empty_file(old):
-                # As after mkstemp(). Other nodes keep the content of `new` until the file is saved.
-                self._store.change("remove", old, False, paths=[old])
-                unsaved.replaces = ANY_FILE
-            else:
-                self._store.change("rename", old, new, paths=[old, new])
+                return
+            self._store.change("rename", old, new, may_replace, paths=[old, new])
 
     def set_attributes(self, inode: Inode, permissions: int | None, modified: int | None) -> None:
         if isinstance(inode, Directory):
             path = self.path_of(inode)
-            self._store.change("set_attributes", path, permissions, modified, paths=[path])
+            self._store.change("set_attributes", path, permissions, modified, paths=[path, inode.path or path])
             return
         is_newest = self.is_newest(inode)
         with inode.lock:
             if is_newest and not inode.is_changed and inode.path is not None:
-                self._store.change("set_attributes", inode.path, permissions, modified, paths=[inode.path])
+                self._set_stored_attributes(inode.path, permissions, modified, inode.entry.identity)
             inode.entry = inode.entry.with_attributes(permissions, modified)
+
+    def _set_stored_attributes(self, path: str, permissions: int | None, modified: int | None, identity: str) -> None:
+        try:
+            self._store.change("set_attributes", path, permissions, modified, identity, paths=[path])
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # Linux looks up the name again, and must then find the new file
+                self._store.catch_up(path)
+            raise
 
     def _is_only_here(self, path: str) -> bool:
         """Return True for a new file that is not saved yet."""
         file = self._find_unsaved(path)
         return file is not None and (file.replaces == NO_FILE or self._store.find(path) is None)
 
-    def _is_empty_file(self, path: str) -> bool:
+    def _remove_if_empty(self, path: str) -> bool:
+        """Remove a stored file without content, as mkstemp() leaves it. Return False if there is none."""
         stored = self._store.find(path)
-        return stored is not None and not stored.is_directory and not stored.size
+        if stored is None or stored.is_directory or stored.size:
+            return False
+        try:
+            self._store.change("remove", path, False, True, paths=[path])
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:  # another node has written it
+                raise
+            return False
+        return True

@@ -26,6 +26,8 @@ class NoAnswer(Exception):
 class PrimaryTree(Tree):
     """A directory whose queries run on the primary. All methods raise NoAnswer."""
 
+    query_error = NoAnswer
+
     def __init__(self, directory: str) -> None:
         super().__init__(None, directory)
 

@@ -6,7 +6,10 @@ import logging
 import math
 import os
 import resource
+import select
 import signal
+import socket
+import struct
 import sys
 import threading
 import time
@@ -22,6 +25,7 @@ from django.core.signals import request_started
 from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.system.log_format import LevelFormatter
+from litefs_django._litefs.system.mount_table import top_mount
 from litefs_django._litefs.system.system_calls import limit_free_memory
 from litefs_django._litefs.system.threads import Loop
 from litefs_django._litefs.system.waiting import wait_for
@@ -33,6 +37,7 @@ from litefs_django.directories.store import Store
 
 logger = logging.getLogger("litefs_django.directories")
 
+_DESCRIPTOR = struct.Struct("i")
 _RETRY_DELAY = 5.0  # seconds
 _KEEP_INTERVAL = KEEP_REPLACED / 6  # an open file gets several chances to copy its content before that expires
 
@@ -41,6 +46,9 @@ class Mount(NamedTuple):
     name: str
     path: Path
     descriptor: int  # of the local directory that the mount hides
+    # A pair of sockets that the supervisor holds. A message in it keeps the mount alive when this process dies.
+    sender: int
+    receiver: int
 
 
 def run(mounts: Sequence[Mount]) -> NoReturn:
@@ -96,14 +104,47 @@ def _start(work: Callable[[], object]) -> None:
 
 def _serve(mount: Mount, store: Store) -> None:
     bring_along = partial(bring_along_once, store, mount.path, f"/proc/self/fd/{mount.descriptor}/")
-    # A replica needs the primary's server for this, and that may start only after this node.
-    is_brought = node.is_primary() and bring_along()
-    if not is_brought:
-        _start(partial(wait_for, bring_along, timeout=math.inf, pause=_RETRY_DELAY))
-    device = _mount(mount)
-    file_system = FileSystem(store)
+    with socket.socket(fileno=mount.receiver) as receiver:
+        device = _take_over(mount.path, receiver)
+    is_new = device is None
+    is_brought = False
+    if device is None:
+        # A replica needs the primary's server for this, and that may start only after this node.
+        is_brought = node.is_primary() and bring_along()
+        device = _mount(mount)
+    mounted = top_mount(mount.path)
+    assert mounted is not None
+    # Linux may still use the inodes and the handles of a process that has died. None has used one per nanosecond.
+    first_number = fuse.ROOT + 1 if is_new else time.monotonic_ns()
+    file_system = FileSystem(store, mount.path, mounted.device, first_number)
     Loop("old-contents", file_system.names.keep_contents, _KEEP_INTERVAL).start()
-    fuse.Server(device, file_system, _start).serve()
+    _start(fuse.Server(fuse.clone(device), file_system, _start).serve)
+    if is_new:
+        os.statvfs(mount.path)  # waits for Linux's first request, which no other process would get again
+        with socket.socket(fileno=mount.sender) as sender:
+            socket.send_fds(sender, [b"-"], [device])
+    os.close(device)
+    if not is_brought:
+        wait_for(bring_along, timeout=math.inf, pause=_RETRY_DELAY)
+
+
+def _take_over(path: Path, receiver: socket.socket) -> int | None:
+    """Return the descriptor of the mount that an earlier process has left; None if there is none that works."""
+    receiver.setblocking(False)
+    try:
+        # Not socket.recv_fds(), which ignores its flags.
+        flags = socket.MSG_PEEK | socket.MSG_CMSG_CLOEXEC
+        _, ((_, _, data),), _, _ = receiver.recvmsg(1, socket.CMSG_LEN(_DESCRIPTOR.size), flags)
+    except BlockingIOError:
+        return None
+    (device,) = _DESCRIPTOR.unpack(data)
+    errors = select.poll()
+    errors.register(device, select.POLLERR)
+    if shared_mounts.is_mounted(path) and not errors.poll(0):
+        return int(device)
+    os.close(device)
+    shared_mounts.drop_connection(receiver)
+    return None
 
 
 def _mount(mount: Mount) -> int:

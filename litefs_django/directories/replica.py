@@ -3,7 +3,7 @@
 LiteFS applies nothing while any read on this node blocks it. That may be the transaction of the very view that uses
 the file, so a longer wait would only end with a timeout.
 
-A *key* is a directory's name with a path, like "media/avatars/a.png", or the id of a content.
+A *key* is a directory's name with a path (tree.py), like "media/a.png", or the id of a content.
 """
 
 from __future__ import annotations

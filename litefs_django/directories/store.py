@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import secrets
+import stat
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -18,10 +18,10 @@ from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import MountError
 from litefs_django.directories import calls, database, replica
-from litefs_django.directories.changes import NewFile
+from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.primary_tree import NoAnswer, PrimaryTree
-from litefs_django.directories.tree import Entry, Tree, as_error
+from litefs_django.directories.tree import Entry, Tree, as_error, new_id
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -67,7 +67,7 @@ class Store:
         return database.is_on_litefs() and replica.catch_up(key)
 
     def _key(self, path: str) -> str:
-        return f"{self.name}{path}"
+        return f"{self.name}/{path.removeprefix('/')}" if path else self.name
 
     def query(self, read: Callable[[Tree], T], path: str = "") -> T:
         """Return the result of a function that reads this path."""
@@ -110,6 +110,9 @@ class Store:
     def find(self, path: str) -> Entry | None:
         return self.query(lambda tree: tree.find(path), path)
 
+    def full_path(self, path: str) -> str | None:
+        return self.query(lambda tree: tree.full_path(path), path)
+
     def has_mark(self, mark: str, path: str = "") -> bool:
         return self.query(lambda tree: tree.has_mark(mark), path)
 
@@ -140,7 +143,7 @@ class Store:
         """Store the first `entry.size` bytes of the file with this descriptor. `Changes.store` explains the rest."""
         if entry.size > MAX_FILE_SIZE:
             raise as_error(errno.EFBIG)
-        content = secrets.token_hex(12)
+        content = new_id()
         part_size = self.part_size()
         *offsets, last = range(0, entry.size or 1, part_size)
 
@@ -159,7 +162,17 @@ class Store:
                     self._call("abandon", [content])
             raise
         self._announce(outcome, [path])
-        return entry._replace(content=content)
+        return entry._replace(content=content, identity="")  # the primary has chosen that
+
+    def add_link(self, path: str, target: bytes, modified: int, mark: str = "") -> Entry:
+        """Create a symbolic link. links.py has the format of `target`."""
+        entry = Entry(stat.S_IFLNK | 0o777, len(target), modified, modified, new_id())
+        arguments = [path, entry.content, entry.size, entry.mode, modified, NO_FILE, mark]
+        self._announce(self._call("store", arguments, lambda: target), [path])
+        return entry
+
+    def read_link(self, entry: Entry) -> bytes:
+        return self.read(entry, 0, entry.size)
 
     def add_files(self, files: Sequence[NewFile], data: bytes) -> None:
         """Call `Changes.add_files`."""

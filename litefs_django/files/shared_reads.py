@@ -1,7 +1,8 @@
 """Reads a shared directory from its database, which is several times faster than through the mount.
 
 If the database lacks a file, the mount decides: it also has the files that are being written, and waits for those
-that have not reached this node yet. While the mount reads any file from the primary, all reads go through it.
+that have not reached this node yet. It also resolves links. While the mount reads any file from the primary, all reads
+go through it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def find(path: str) -> SharedFile | None:
             # Async code may use a disk, but no database. A name may also not be UTF-8.
             with suppress(SynchronousOnlyOperation, UnicodeError):
                 entry = _query(store, lambda tree: tree.find(relative))  # noqa: B023
-                return SharedFile(store, relative, entry) if entry and entry.content else None
+                return SharedFile(store, relative, entry) if entry and entry.is_file else None
     return None
 
 

@@ -14,6 +14,6 @@ def nodes(shared_cluster: MakeCluster) -> Cluster:
     site = {"PAGES": "all", "ALLOWED_HOSTS": [None, "*"]}  # None is a variable that is not set
     cluster = shared_cluster(server="gunicorn", shares_media=True, LEASE_TTL=LONG_LEASE, READS=["*"], django=site)
     for path in cluster.primary.media.iterdir():
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+        shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     cluster.wait_equal("litefs_directories.sqlite3")
     return cluster

@@ -6,11 +6,12 @@ import os
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from litefs_django._litefs import shared_mounts
@@ -30,6 +31,10 @@ from tests.support.visitor import Visitor
 SITE = {"server": "gunicorn", "shares_media": True}
 
 
+def has_ended(process: psutil.Process) -> bool:
+    return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+
+
 def read(path: Path) -> str | None:
     with suppress(OSError):
         return path.read_text()
@@ -42,15 +47,35 @@ def local_files(node: Node) -> list[str]:
     return sorted(str(path.relative_to(node.media)) for path in node.media.rglob("*") if path.is_file())
 
 
-@pytest.mark.exhaustive
-def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: MakeCluster) -> None:
+@pytest.mark.slow
+def test_calls_wait_while_the_process_restarts(start_cluster: MakeCluster) -> None:
     (node,) = start_cluster(1, **SITE).nodes
     (node.media / "a").write_text("kept")
-    for end in (partial(node.kill, "directories"), partial(shared_mounts.unmount, node.media)):
+    for _ in range(2):
+        wait_until_healthy(node)
+        with ThreadPoolExecutor() as threads:
+            unsaved = os.open(node.media / "unsaved", os.O_WRONLY | os.O_CREAT)
+            os.write(unsaved, b"lost")
+            with node.paused("supervisor"):
+                (process,) = node.processes("directories")
+                process.kill()
+                node.wait_for(partial(has_ended, process), "the process has ended")
+                calls = [threads.submit(os.listdir, node.media), threads.submit((node.media / "a").read_text)]
+                assert not wait(calls, timeout=0.2).done
+            assert [call.result(30) for call in calls] == [["a"], "kept"]
+        with (node.media / "a").open("a"), pytest.raises(OSError, match="Stale file handle"):
+            os.close(unsaved)
+    assert local_files(node) == []
+
+
+@pytest.mark.exhaustive
+def test_a_missing_mount_takes_no_file_and_is_repaired(start_cluster: MakeCluster) -> None:
+    (node,) = start_cluster(1, **SITE).nodes
+    (node.media / "a").write_text("kept")
+    for _ in range(2):
         with node.paused("supervisor"):
-            end()
-            node.wait_for(lambda: read(node.media / "a") is None, "the mount is gone")
-            with pytest.raises(OSError, match=r"not connected|Read-only|Permission denied|aborted"):
+            shared_mounts.unmount(node.media)
+            with pytest.raises(OSError, match=r"Read-only|Permission denied"):
                 (node.media / "b").write_text("lost")
             reply = node.fetch("GET", "/litefs/readiness")
             assert reply.status == 503

@@ -331,9 +331,8 @@ def test_what_a_shared_directory_lacks(nodes: Cluster) -> None:
     first, second = paths = [nodes.replica.media / name for name in "ab"]
     for path in paths:
         path.write_text(path.name)
-    for link in (os.link, os.symlink):
-        with raises_errno(errno.EPERM):
-            link(first, first.with_name("c"))
+    with raises_errno(errno.EPERM):
+        os.link(first, first.with_name("c"))
     with raises_errno(errno.EILSEQ):
         first.with_name(os.fsdecode(b"\xff")).write_text("")
     exchange = 2

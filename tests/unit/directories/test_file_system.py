@@ -7,18 +7,20 @@ import os
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from litefs_django.directories import handles, inodes
 from litefs_django.directories.file import File
 from litefs_django.directories.file_system import FileSystem
-from litefs_django.directories.fuse import ROOT, SET_TIME, Request
+from litefs_django.directories.fuse import ROOT, SET_MODE, SET_TIME, Request
 from litefs_django.directories.store import Store
 from tests.unit.directories.conftest import content_of
 
 REPLACE = os.O_WRONLY | os.O_TRUNC
 APPEND = os.O_WRONLY | os.O_APPEND
+NOREPLACE = 1
 
 
 def about(inode: int) -> Request:
@@ -33,16 +35,22 @@ class Mount:
     """The file system of one node."""
 
     def __init__(self, store: Store) -> None:
-        self.files = FileSystem(store)
+        self.files = FileSystem(store, Path("/media"), device=0)
 
-    def look_up(self, name: str) -> int:
-        return number(self.files.look_up(about(ROOT), name))
+    def look_up(self, name: str, parent: int = ROOT) -> int:
+        return number(self.files.look_up(about(parent), name))
+
+    def make_directory(self, name: str, parent: int = ROOT) -> int:
+        return number(self.files.make_directory(about(parent), 0o755, name))
+
+    def rename(self, old: str, new: str, flags: int = 0) -> None:
+        self.files.rename_with_flags(about(ROOT), ROOT, flags, old, new)
 
     def open(self, name: str, flags: int = os.O_RDONLY) -> int:
         return number(self.files.open(about(self.look_up(name)), flags))
 
-    def create(self, name: str, flags: int = REPLACE) -> int:
-        return number(self.files.create(about(ROOT), flags, 0o644, name)[-16:])
+    def create(self, name: str, flags: int = REPLACE, parent: int = ROOT) -> int:
+        return number(self.files.create(about(parent), flags, 0o644, name)[-16:])
 
     def read(self, handle: int) -> bytes:
         return self.files.read(about(0), handle, 0, 100)
@@ -56,8 +64,8 @@ class Mount:
         finally:
             self.files.release(about(0), handle)
 
-    def put(self, name: str, content: bytes, flags: int = REPLACE) -> None:
-        handle = self.create(name, flags)
+    def put(self, name: str, content: bytes, flags: int = REPLACE, parent: int = ROOT) -> None:
+        handle = self.create(name, flags, parent)
         self.write(handle, content, flags)
         self.close(handle)
 
@@ -287,3 +295,96 @@ def test_a_directory_lasts_until_linux_forgets_it(here: Mount) -> None:
     here.files.forget_many(about(0), memoryview(struct.pack("=QQ", inode, 1)))
     with raises_errno(errno.ESTALE):
         here.files.get_attributes(about(inode))
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_the_primary_decides_whether_a_name_is_free(store: Store, here: Mount, other: Mount, is_saved: bool) -> None:
+    handle = here.create("draft")
+    here.write(handle, b"own")
+    if is_saved:
+        here.files.sync(about(0), handle)
+    other.put("taken", b"first")
+    with raises_errno(errno.EEXIST):
+        here.rename("draft", "taken", NOREPLACE)
+    here.rename("draft", "free", NOREPLACE)
+    here.write(handle, b"new")
+    here.close(handle)
+    assert [content_of(store, path) for path in ("/draft", "/taken", "/free")] == [None, b"first", b"new"]
+
+
+def test_an_open_directory_follows_a_rename_of_another_node(store: Store, here: Mount, other: Mount) -> None:
+    for name in ("live", "next"):
+        inner = other.make_directory("inner", other.make_directory(name))
+        other.put("page", name.encode(), parent=inner)
+    live = here.look_up("live")
+    inner = here.look_up("inner", live)
+    unsaved = here.create("unsaved", parent=inner)
+    other.rename("live", "old")
+    other.rename("next", "live")
+    here.files.remove_file(about(inner), "page")
+    here.close(unsaved)
+    here.make_directory("made", live)
+    assert [path for path, _ in store.query(lambda tree: list(tree.descendants("")))] == [
+        *("/a", "/live", "/old", "/live/inner", "/live/inner/page"),
+        *("/old/inner", "/old/made", "/old/inner/unsaved"),
+    ]
+    assert here.look_up("live") != live
+    assert here.look_up("inner", here.look_up("old")) != inner, "Linux could not move the inode to its other parent"
+
+
+def test_a_removed_directory_is_not_the_next_one_of_its_name(
+    store: Store, here: Mount, other: Mount, caplog: pytest.LogCaptureFixture
+) -> None:
+    removed = here.make_directory("d")
+    unsaved = here.create("unsaved", parent=removed)
+    other.files.remove_directory(about(ROOT), "d")
+    other.put("kept", b"-", parent=other.make_directory("d"))
+    for call in (lambda: here.files.remove_file(about(removed), "kept"), lambda: here.close(unsaved)):
+        with raises_errno(errno.ENOENT):
+            call()
+    assert list(store.query(lambda tree: tree.children("/d"))) == ["kept"]
+    assert caplog.messages == ["'MEDIA_ROOT/.../unsaved' was not saved: another node has removed its directory"]
+
+
+def test_the_primary_decides_whether_a_file_is_still_the_same(
+    store: Store, here: Mount, other: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here.put("empty", b"")
+    inode = here.look_up("a")
+    handle = here.open("empty", os.O_RDWR)
+    here.write(handle, b"own")
+    outdated = {path: store.find(path) for path in ("/a", "/empty")}
+    other.put("private", b"secret")
+    other.rename("private", "a")
+    other.put("empty", b"filled")
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "find", outdated.get)  # as on a replica that lags
+        with raises_errno(errno.ESTALE):
+            here.files.set_attributes(about(inode), SET_MODE, 0, 0, 0, 0, 0o100777, 0, 0)
+        here.rename("empty", "renamed")
+    with raises_errno(errno.ESTALE):
+        here.close(handle)
+    assert store.query(lambda tree: tree.children("")) == {"a": 0o100644, "renamed": 0o100644}
+    assert content_of(store, "/renamed") == b"filled"
+
+
+def test_a_descriptor_on_another_mount_does_not_count(tmp_path: Path) -> None:
+    with (tmp_path / "twin").open("w") as file:
+        status = os.fstat(file.fileno())
+        device = handles._device_of(
+            int(handles._read_fields(f"/proc/self/fdinfo/{file.fileno()}")[b"mnt_id"]), os.getpid()
+        )
+        assert device is not None
+        assert handles._can_write(os.getpid(), "twin", device, status.st_ino)
+        assert not handles._can_write(os.getpid(), "twin", device + 1, status.st_ino)
+
+
+def test_another_node_creates_a_link_during_an_open(here: Mount, other: Mount) -> None:
+    appending = here.create("log", APPEND)
+    here.write(appending, b"line", APPEND)
+    for name in (b"log", b"link"):
+        other.files.make_link(about(ROOT), memoryview(name + b"\0a\0"))
+    for call in (lambda: here.create("link"), lambda: here.close(appending)):
+        with raises_errno(errno.ESTALE):
+            call()
+    assert here.files.read_link(about(here.look_up("log"))) == b"a"

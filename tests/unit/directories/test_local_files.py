@@ -98,10 +98,10 @@ def test_an_interrupted_copy_continues(store: Store, local: Path, monkeypatch: p
     assert stored(store) == contents
 
 
-def test_a_link_is_reported_at_each_start_without_another_copy(
+def test_a_link_to_an_outer_directory_is_reported_at_each_start_without_another_copy(
     store: Store, local: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (local / "link").symlink_to("/etc/passwd")
+    (local / "link").symlink_to(local.parent)
     start(store, local)
     monkeypatch.delattr(copying, "bring_along")
     start(store, local)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import signal
+import socket
 import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 # Seconds.
 _ANSWER_TIMEOUT = 6.0
+_MAX_WAIT = 30.0  # of calls, for the next process
 _INTERVAL = 2.0
 _INTERVAL_AFTER_FAULT = 0.1
 _POLL_INTERVAL = 0.1  # while a request waits for its directories
@@ -88,7 +92,9 @@ class SharedDirectories:
         try:
             with ExitStack() as undo:
                 descriptors = {path: _open_and_seal(path, undo) for path in paths}
-                self._processes.append(_DirectoryProcess(self._config, self._children, paths, descriptors).start())
+                process = _DirectoryProcess(self._config, self._children, paths, descriptors)
+                undo.callback(process.close_keepers)
+                self._processes.append(process.start())
                 undo.pop_all()
         except SupervisorError as error:
             if paths.keys() & self._configured.keys():
@@ -129,9 +135,14 @@ class _DirectoryProcess(Watch):
         self._last_responder: ChildProcess | None = None  # the process at the last successful check
         # Each mount hides a local directory. The process copies the files in there through its descriptor.
         self._descriptors = descriptors
-        mounts = json.dumps([[name, str(path), self._descriptors[path]] for path, name in paths.items()])
+        # The process leaves the descriptor of each mount in a pair of sockets, where the next process finds it. So
+        # calls wait during a restart. Between two mounts, they would see the local directory.
+        self._keepers = {path: socket.socketpair(type=socket.SOCK_DGRAM) for path in paths}
+        self._responded_at = math.inf
+        passed = {path: [descriptors[path], *(end.fileno() for end in self._keepers[path])] for path in paths}
+        mounts = json.dumps([[name, str(path), *passed[path]] for path, name in paths.items()])
         command = (sys.executable, "-P", "-m", "litefs_django.directories", str(config.run_path), mounts)
-        self._process = RestartedProcess("directories", command, children, list(self._descriptors.values()))
+        self._process = RestartedProcess("directories", command, children, list(chain(*passed.values())))
 
     def ensure_running(self) -> None:
         child = self._process.child
@@ -145,17 +156,28 @@ class _DirectoryProcess(Watch):
         self._loop.interval = _INTERVAL_AFTER_FAULT if self.fault else _INTERVAL
         if not self.fault:
             self._last_responder = child
+            self._responded_at = time.monotonic()
         # A new process may need long for its first copy, so only one that has responded before is killed.
         elif child is not None and child is self._last_responder and child.is_running:
             logger.error("%s Restarting its process.", self.fault)
             self._last_responder = None
             child.send_signal(signal.SIGKILL)
+        elif time.monotonic() > self._responded_at + _MAX_WAIT:
+            self._responded_at = math.inf
+            for _, receiver in self._keepers.values():
+                with suppress(OSError):  # `end` has closed it
+                    shared_mounts.drop_connection(receiver)
 
     def end(self) -> Iterator[str]:
         self.stop()
         yield from self._process.stop_within(GRACE, "unmounting the shared directories")
+        self.close_keepers()
         for path, descriptor in self._descriptors.items():
             _close_and_release(path, descriptor)
+
+    def close_keepers(self) -> None:
+        for end in chain(*self._keepers.values()):
+            end.close()
 
 
 def _open_and_seal(path: Path, undo: ExitStack) -> int:
