@@ -18,6 +18,7 @@ FIX = 'Read `litefs_deploy logs`. Check LITEFS_DEPLOY["WORKERS"], and that the r
 
 _RUNNER = b"-P\0-m\0litefs_django.deploy.on_machine.workers\0"  # the workers' parent, as in templates/start
 _EXITING_WORKERS = Path("/run/litefs-site/exiting_workers")  # as in layout.py
+_FINISHING_TASKS = Path("/run/litefs-site/finishing_tasks")  # as in layout.py
 _MAX_SIZE = 1 << 20  # bytes of that file
 _STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's pid (proc(5))
 
@@ -25,6 +26,7 @@ _STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's p
 _STARTED = 5.0  # after which an idle worker has started
 _STARTED_IF_BUSY = 15.0  # it may still be loading the site
 _TIMEOUT = 55.0  # the workers of the release before have 30 s to stop
+_TASK_TIMEOUT = 600.0  # for their running tasks, before that; as in unfinished_tasks.py
 _POLL_INTERVAL = 0.3
 
 
@@ -76,8 +78,11 @@ def _is_started_worker(directory: Path, release: Path) -> bool:
 def find_faults(release: Path) -> list[str]:
     """Wait until all workers have started, one keeps exiting, or the time is up. Return the faults."""
     expected = len(json.loads((release / "release.json").read_bytes())["workers"])
-    deadline = time.monotonic() + _TIMEOUT
+    began = time.monotonic()
+    deadline = began + _TIMEOUT
     while True:
+        if os.path.lexists(_FINISHING_TASKS):
+            deadline = min(time.monotonic(), began + _TASK_TIMEOUT) + _TIMEOUT
         started = sum(_is_started_worker(directory, release) for directory in Path("/proc").glob("[0-9]*"))
         if faults := read_exiting_workers(_EXITING_WORKERS, release):
             return faults

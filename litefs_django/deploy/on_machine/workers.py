@@ -11,13 +11,14 @@ import subprocess
 import threading
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.unfinished_tasks import Drain
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_text, without_site_variables
@@ -25,6 +26,7 @@ from litefs_django.deploy.on_machine.machine_files import read_manifest, read_te
 # Seconds.
 _RESTART_DELAY = 2.0
 _STOP_TIMEOUT = 30.0  # at a deploy; at a change of the primary, litefs_run has its own
+_TASK_INTERVAL = 0.1
 _HISTORY = 600.0  # in which exits are counted
 _RECOVERED = 120.0  # without an exit, after which a worker is healthy again
 
@@ -104,14 +106,35 @@ def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
     # Tasks that the last stop has interrupted must not count as crashes.
     environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     workers = [_Worker(release, command, environment) for command in commands]
-    while not stop.is_set() and served_release() == release:
-        for worker in workers:
-            worker.keep_running(exits)
-        starts = [worker.next_start for worker in workers if worker.process is None]
-        # An exit or a signal ends this wait, too.
-        changes.wait(min(starts, default=math.inf) - time.monotonic())
-    layout.EXITING_WORKERS.unlink(missing_ok=True)
-    _stop_all([worker.process for worker in workers if worker.process])
+    while True:
+        while not stop.is_set() and served_release() == release:
+            for worker in workers:
+                worker.keep_running(exits)
+            starts = [worker.next_start for worker in workers if worker.process is None]
+            # An exit or a signal ends this wait, too.
+            changes.wait(min(starts, default=math.inf) - time.monotonic())
+        with closing(Drain(layout.LITEFS_RUN)) as drain:
+            if _let_tasks_finish(drain, release, stop):
+                layout.EXITING_WORKERS.unlink(missing_ok=True)
+                _stop_all([worker.process for worker in workers if worker.process])
+                return
+
+
+def _let_tasks_finish(drain: Drain, release: Path, stop: threading.Event) -> bool:
+    """Return True when the workers can be stopped; False if the release is served again, as after a canceled deploy.
+
+    litefs_run sends SIGTERM only after it has waited for the tasks itself, or if it cannot wait.
+    """
+    try:
+        while drain.has_tasks() and not drain.is_late and not stop.is_set():
+            if served_release() == release:
+                return False
+            with suppress(OSError):  # the disk of RUN is full; the deploy then reports that workers are missing
+                layout.FINISHING_TASKS.touch()
+            time.sleep(_TASK_INTERVAL)
+        return True
+    finally:
+        layout.FINISHING_TASKS.unlink(missing_ok=True)
 
 
 def _stop_all(processes: Collection[subprocess.Popen[bytes]]) -> None:

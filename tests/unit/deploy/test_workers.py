@@ -1,11 +1,15 @@
 from __future__ import annotations
 
 import json
+import threading
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs import unfinished_requests, unfinished_tasks
+from litefs_django._litefs.unfinished_requests import Kind
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.on_machine import workers
@@ -65,3 +69,43 @@ def test_variables_of_an_earlier_release(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("REMOVED", "1")
     monkeypatch.setenv("KEPT", "1")
     assert without_site_variables().keys() & {"REMOVED", "KEPT"} == {"KEPT"}
+
+
+def test_a_deploy_lets_a_task_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first deploy is canceled while the task runs, and the second one sees it end."""
+    assert layout.FINISHING_TASKS == worker_check._FINISHING_TASKS
+    assert unfinished_tasks.TIMEOUT == worker_check._TASK_TIMEOUT
+    for name in ("FINISHING_TASKS", "EXITING_WORKERS", "STARTED"):
+        monkeypatch.setattr(layout, name, tmp_path / name)
+    monkeypatch.setattr(layout, "LITEFS_RUN", tmp_path)
+    unfinished_requests.create_file(tmp_path)
+    (tmp_path / "release.json").write_text(json.dumps({"workers": []}))
+    stop_all = Mock()
+    monkeypatch.setattr(workers, "_stop_all", stop_all)
+    monkeypatch.setattr(workers, "served_release", Mock(side_effect=[None, tmp_path, tmp_path, None, None]))
+
+    def end_task(seconds: float) -> None:
+        assert layout.FINISHING_TASKS.exists()
+        assert not stop_all.called
+        task.close()
+
+    monkeypatch.setattr(workers, "time", Mock(sleep=end_task, monotonic=lambda: 0))
+    changes = Mock()
+    with ExitStack() as task:
+        task.enter_context(unfinished_tasks.counted_as(Kind.TASK, tmp_path))
+        workers.run_workers(tmp_path, threading.Event(), changes)
+    assert (changes.wait.call_count, stop_all.call_count) == (1, 1)
+    assert not layout.FINISHING_TASKS.exists()
+
+
+def test_the_check_waits_for_the_tasks_of_the_last_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_FINISHING_TASKS", "_EXITING_WORKERS"):
+        monkeypatch.setattr(worker_check, name, tmp_path / name)
+    worker_check._FINISHING_TASKS.touch()
+    (tmp_path / "release.json").write_text(json.dumps({"workers": [["work"]]}))
+    clock = Mock()
+    clock.monotonic.side_effect = lambda: 100 * clock.sleep.call_count
+    monkeypatch.setattr(worker_check, "time", clock)
+    monkeypatch.setattr(worker_check, "_is_started_worker", lambda directory, release: False)
+    assert worker_check.find_faults(tmp_path) == ["Only 0 of 1 workers are running."]
+    assert clock.monotonic() == 700

@@ -6,7 +6,8 @@ import logging
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, as_completed
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from functools import partial
 
 from litefs_django._litefs.databases.positions import Positions
@@ -15,8 +16,10 @@ from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system import systemd
 from litefs_django._litefs.system.node_file import HEARTBEAT
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.unfinished_tasks import Drain
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +33,7 @@ _MAX_COMMIT_TIMEOUT = 1.5
 _MIN_REPLICATION_TIMEOUT = 1.0
 _ANSWER_TIMEOUT = 1.0
 _POLL_INTERVAL = 0.01
+_SPARE_TIME = 10.0  # seconds that systemd waits beyond STOP_TIMEOUT, as for the last upload of the backup
 _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
 
 
@@ -42,6 +46,28 @@ class CleanStop:
     litefs: LiteFSProcess
     commit_locks: CommitLocks
     wake: Callable[[], None]
+    # Never closed: once the node stops, no task may start.
+    _drains: ExitStack = field(default_factory=ExitStack, init=False)
+
+    def let_tasks_finish(self) -> Generator[str, None, None]:
+        """Serve as usual until the running tasks and cron jobs have ended. STOP_TIMEOUT begins after this step.
+
+        Only systemd can be asked for more time. Docker or Kubernetes would kill the node, and cause a failover.
+        """
+        drain = self._drains.enter_context(closing(Drain(self.config.run_path)))
+        if not systemd.take_address():
+            return
+        while (running := drain.find_running()) and not drain.is_late and self.switchovers.is_fit_to_wait():
+            with suppress(OSError):  # systemd is busy; the next pass sends it again
+                systemd.notify(f"EXTEND_TIMEOUT_USEC={(self.config.stop_timeout + _SPARE_TIME) * 1e6:.0f}")
+            yield f"waiting for {running} to end"
+
+    def let_jobs_finish(self, deadline: float) -> Generator[str, None, None]:
+        """Give cron jobs the time that the `--on-primary` commands have to stop."""
+        drain = self._drains.enter_context(closing(Drain(self.config.run_path)))
+        drain.hold_back_jobs()
+        while drain.has_jobs() and self.litefs.mount_report.is_primary and time.monotonic() < deadline:
+            yield "waiting for a cron job to end"
 
     def step_down(self, timeout: float, defect: str) -> Generator[str, None, None]:
         """Make another node the primary while the application still serves."""

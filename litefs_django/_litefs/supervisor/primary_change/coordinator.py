@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from litefs_django._litefs import unfinished_tasks
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_node, ask_primary
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
@@ -30,6 +31,8 @@ _SURVEY_TIMEOUT = 2.0
 _REQUEST_TIMEOUT = 4.0
 _FOLLOW_TIMEOUT = 3.0
 _RETRY_INTERVAL = 0.25
+_TASK_INTERVAL = 0.05
+_REPORT_INTERVAL = 10.0  # while a task runs; less than PROMOTE_TIMEOUT
 _KILL_TIMEOUT = 2.0  # until killed commands have ended
 _SHORTEST_SURVEY = 0.25
 _WRITES_WITH_DEFECT = 2.0  # for running writes, on a primary that cannot save them as it should
@@ -118,7 +121,7 @@ class SwitchoverCoordinator:
     ) -> str:
         """Hand this primary's role to node `name`. Return a message, or raise SupervisorError.
 
-        Only a `defect` of this node justifies interrupting a running write.
+        Only a `defect` of this node justifies interrupting a running write or task.
 
         Unlike `step_down`, this always releases the commit locks, because the node goes on serving. A stalled LiteFS
         could hand over after that, and lose a commit (Switchover.run). So an undecided LiteFS is killed first.
@@ -134,9 +137,14 @@ class SwitchoverCoordinator:
             self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._litefs.lease
         )
         switchover.may_interrupt = bool(defect)
+        drain = unfinished_tasks.Drain(self._config.run_path)
         try:
             if self._config.on_primary:
                 switchover.wait_until_ready()
+            if not defect:
+                self._let_tasks_finish(drain, report)
+            drain.hold_back_jobs()
+            if self._config.on_primary:
                 self._stop_commands(switchover)
             switchover.run()
         finally:
@@ -144,9 +152,33 @@ class SwitchoverCoordinator:
                 logger.error("LiteFS has not handed over its lease, killing it")
                 self._litefs.kill()
             self._commit_locks.release()
+            drain.close()
             self._commands.resume()
             self._switchover_lock.release()
         return f"{name} is the primary now."
+
+    def _let_tasks_finish(self, drain: unfinished_tasks.Drain, report: Callable[[str], None]) -> None:
+        """Wait for running tasks and cron jobs, while the site serves as usual. Raise SupervisorError to give up."""
+        unchanged = f"{self._config.name} is still the primary."
+        # An idle worker counts as running for a moment, each time it looks for a task.
+        next_report = time.monotonic() + _RETRY_INTERVAL
+        while (running := drain.find_running()) and self.is_fit_to_wait():
+            if self.is_stopping:
+                raise SupervisorError(f"Switchover canceled, this node is stopping. {unchanged}")
+            if drain.is_late:
+                timeout = unfinished_tasks.TIMEOUT
+                raise SupervisorError(f"Timed out after {timeout:g} s waiting for {running} to end. {unchanged}")
+            if time.monotonic() >= next_report:
+                next_report = time.monotonic() + _REPORT_INTERVAL
+                report(f"waiting for {running} to end")
+            time.sleep(_TASK_INTERVAL)
+
+    def is_fit_to_wait(self) -> bool:
+        """Return True if this node is the primary, and can serve the site until a task has ended. Does not block."""
+        if not self._litefs.mount_report.is_primary:
+            return False
+        defects = self._survey.own_defects() | (self._survey.suspected & Defect.SERVER_FAILS)
+        return not defects.is_serious
 
     def _stop_commands(self, switchover: Switchover) -> None:
         """Stop the --on-primary commands while they can still write. Raise SupervisorError if that fails."""

@@ -24,6 +24,7 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.unfinished_tasks import Drain
 
 logger = logging.getLogger(__name__)
 
@@ -133,6 +134,8 @@ class OnPrimaryCommands:
         self._resume_time = 0.0
         self._is_paused = False
         self._remote: _RemoteCommands | None = None  # a new one each time this node becomes the primary
+        self._drain: Drain | None = None  # from `restart` until the old processes have ended
+        self._is_restart_due = False
         self._commands = [
             CommandRunner(f"primary-{number}", argv, children, config.command_timeout)
             for number, argv in enumerate(config.on_primary, 1)
@@ -156,9 +159,20 @@ class OnPrimaryCommands:
         return [problem for command in self._commands for problem in command.problems()]
 
     def restart(self) -> None:
-        """Stop the commands, which then start again. Returns at once."""
-        for command in self._commands:
-            command.restart()
+        """Stop the commands once their tasks have ended. They then start again. Returns at once."""
+        self._is_restart_due = True
+        self._drain = self._drain or Drain(self._config.run_path)
+
+    def _continue_restart(self) -> None:
+        if self._drain is None:
+            return
+        if self._is_restart_due and (not self._drain.has_tasks() or self._drain.is_late):
+            self._is_restart_due = False
+            for command in self._commands:
+                command.restart()
+        if not self._is_restart_due and not any(child.is_stopping for child in self.children):
+            self._drain.close()
+            self._drain = None
 
     def pause(self) -> None:
         """Stop the commands until `resume`. Returns at once."""
@@ -171,6 +185,7 @@ class OnPrimaryCommands:
     def update(self, *, may_run: bool) -> None:
         """Start or stop the commands if necessary. Does not block."""
         self._lock.check_orphans()
+        self._continue_restart()
         self._update_role(self._litefs.mount_report)
         may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
         lock = self._take_lock_to_run() if may_run and self._commands else None

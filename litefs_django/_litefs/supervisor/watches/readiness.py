@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import socket
-
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches.servers import ServerClient
+from litefs_django._litefs.system import systemd
 
 _ANSWER_TIMEOUT = 10.0  # seconds; the first request may load the project
 
@@ -24,21 +22,16 @@ class ReadinessWatch(Watch):
         self._config = config
         self._lease = lease
         self._app = app
-        # Children must not inherit it: gunicorn would report readiness before it has loaded the project.
-        self._address = os.environ.pop("NOTIFY_SOCKET", "")
-        if self._address.startswith("@"):
-            # The socket is in the abstract namespace.
-            self._address = "\0" + self._address[1:]
+        self._is_awaited = bool(systemd.take_address())
 
     def start_if_needed(self) -> None:
         """Start the thread if systemd waits for the notification."""
-        if self._address:
+        if self._is_awaited:
             self.start()
 
     def check(self) -> None:
         if self._is_voting() and self._is_serving():
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-                systemd.sendto(b"READY=1", self._address)
+            systemd.notify("READY=1")
             self.stop()
 
     def _is_voting(self) -> bool:

@@ -21,6 +21,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.identity import Identity
@@ -35,6 +36,8 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from litefs_django._litefs.system.log_format import AS_EVENT
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.unfinished_requests import Kind
+from litefs_django._litefs.unfinished_tasks import counted_as
 from tests.support.machine import wait_until
 
 IGNORE_SIGTERM = (
@@ -455,6 +458,30 @@ def test_primary_waits_again_after_litefs_was_down(tmp_path: Path, monkeypatch: 
     assert not may_run_at(11)
     assert may_run_at(21)
     commands.update(may_run=False)
+
+
+def test_a_reload_lets_a_task_finish(children: ProcessManager, tmp_path: Path) -> None:
+    unfinished_requests.create_file(tmp_path)
+    litefs: Any = SimpleNamespace(mount_report=MountReport(is_up=True, is_primary=True, time=time.monotonic() + 600))
+    config: Any = SimpleNamespace(on_primary=[("sleep", "60")], command_timeout=1, run_path=tmp_path, is_elected=False)
+    commands = OnPrimaryCommands(config, children, litefs)
+    commands.update(may_run=True)
+    (old,) = commands.children
+
+    def may_start_task() -> bool:
+        commands.update(may_run=True)
+        with counted_as(Kind.TASK, tmp_path) as may_start:
+            return may_start
+
+    with counted_as(Kind.TASK, tmp_path):
+        commands.restart()
+        assert not may_start_task()
+        assert not old.is_stopping
+    assert not may_start_task()
+    assert old.is_stopping
+    wait_until(lambda: children.reap() or may_start_task(), "the command has ended")
+    wait_until(may_start_task, "the command has restarted")
+    assert commands.children not in ([], [old])
 
 
 def test_refused_switchover_stops_no_commands(children: ProcessManager, tmp_path: Path) -> None:

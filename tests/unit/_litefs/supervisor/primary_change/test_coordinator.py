@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from itertools import chain, repeat
+from pathlib import Path
 from unittest.mock import Mock, call
 
 import pytest
 
+from litefs_django._litefs import unfinished_requests, unfinished_tasks
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.supervisor.primary_change import coordinator
 from litefs_django._litefs.supervisor.primary_change.decision import Defect
+from litefs_django._litefs.unfinished_requests import Kind
 
 
 def promote(*followed: str | None) -> str:
@@ -62,3 +66,43 @@ def test_only_a_defect_interrupts_writes(
     coordinator.SwitchoverCoordinator(node, node.commit_locks, Mock()).switch_over("web2", print, defect=defect)
     timeouts = create.call_args.args[3]
     assert (timeouts.writes, timeouts.pages, create.return_value.may_interrupt) == (writes, pages, bool(defect))
+
+
+@pytest.mark.parametrize("kind", [Kind.TASK, Kind.JOB])
+@pytest.mark.parametrize("event", ["end", "timeout", "defect", "stop"])
+def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: Kind, event: str) -> None:
+    switchover = Mock(is_undecided=False)
+    monkeypatch.setattr(coordinator, "Switchover", Mock(return_value=switchover))
+    monkeypatch.setattr(coordinator, "_RETRY_INTERVAL", 0)
+    unfinished_requests.create_file(tmp_path)
+    node = Mock(suspected=Defect.NONE)
+    node.config.run_path = tmp_path
+    node.config.command_timeout = 1
+    node.litefs.lease_status.return_value = None
+    node.own_defects.return_value = Defect.NONE
+    commands = Mock()
+    switchovers = coordinator.SwitchoverCoordinator(node, Mock(), commands)
+
+    def report(text: str) -> None:
+        assert text.startswith("waiting for a ")
+        assert not commands.pause.called
+        assert not switchover.run.called
+        if event == "end":
+            task.close()
+        elif event == "defect":
+            node.own_defects.return_value = Defect.DISK_FULL
+        elif event == "stop":
+            switchovers.is_stopping = True
+
+    if event == "timeout":
+        monkeypatch.setattr(unfinished_tasks, "TIMEOUT", 0.1)
+    with ExitStack() as task:
+        task.enter_context(unfinished_tasks.counted_as(kind, tmp_path))
+        if event in ("end", "defect"):
+            switchovers.switch_over("web2", report)
+        else:
+            with pytest.raises(SupervisorError, match="is still the primary"):
+                switchovers.switch_over("web2", report)
+    assert switchover.run.called == commands.pause.called == (event in ("end", "defect"))
+    with unfinished_tasks.counted_as(kind, tmp_path) as may_start:
+        assert may_start

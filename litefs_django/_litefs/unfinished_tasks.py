@@ -1,0 +1,78 @@
+"""The tasks and cron jobs that run on this machine. A planned stop of their process or role waits for them.
+
+They start at most once, so they use the locks of `unfinished_requests`. But they may run for minutes. So they are
+waited for before any request is held back, and before their process gets a signal.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from litefs_django._litefs.unfinished_requests import Gate, Kind, RunningRequest
+
+TIMEOUT = 600.0  # seconds; a task that hangs must not block a deploy or a restart for ever
+
+
+@contextmanager
+def counted_as(kind: Kind, run_path: Path) -> Iterator[bool]:
+    """Let a planned stop wait for the block. Yield False if one has begun: the block must start nothing then."""
+    try:
+        running = RunningRequest(run_path)
+    except OSError:  # litefs_run is not running
+        running = None
+    if running is None:
+        yield True
+        return
+    with closing(running):
+        running.count_as(kind)
+        yield not running.is_held_back(kind)
+
+
+class Drain:
+    """Keeps new tasks from starting, from now until `close`. No method blocks."""
+
+    def __init__(self, run_path: Path) -> None:
+        self._deadline = time.monotonic() + TIMEOUT
+        self._gate: Gate | None = None
+        try:
+            self._gate = Gate(run_path)
+        except OSError:  # a cleaner of old files has removed the file; the stop must go on
+            return
+        self._gate.hold_back(Kind.TASK)
+
+    @property
+    def is_late(self) -> bool:
+        return time.monotonic() > self._deadline
+
+    def has_tasks(self) -> bool:
+        """Return True while a worker runs a task."""
+        return self._gate is not None and self._gate.has_running(Kind.TASK)
+
+    def has_jobs(self) -> bool:
+        """Return True while a cron job runs. Once none does, keep new ones from starting.
+
+        They are not held back earlier, because the other nodes wait less than a minute for this one to start a job.
+        """
+        if self._gate is None:
+            return False
+        if not self._gate.has_running(Kind.JOB):
+            self.hold_back_jobs()
+        return self._gate.has_running(Kind.JOB)
+
+    def hold_back_jobs(self) -> None:
+        if self._gate is not None:
+            self._gate.hold_back(Kind.JOB)
+
+    def find_running(self) -> str:
+        """Return "a task" or "a cron job" while one runs; otherwise ""."""
+        if self.has_tasks():
+            return "a task"
+        return "a cron job" if self.has_jobs() else ""
+
+    def close(self) -> None:
+        if self._gate is not None:
+            self._gate.close()
+            self._gate = None
