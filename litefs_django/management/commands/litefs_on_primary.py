@@ -5,6 +5,9 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+import time
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 
 from django.core.management import execute_from_command_line
@@ -14,29 +17,106 @@ from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.management.base import LiteFSCommand
+from litefs_django.management.job_start import JobStart
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 
 class Command(LiteFSCommand):
-    help = "Runs a management command if this node is the primary. Does nothing on replicas."
+    help = (
+        "Runs a management command once, on the primary. Start it on all nodes at the same time: each waits until the "
+        "primary, or the next one, has started the command."
+    )
+
+    _is_own_process = False
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="COMMAND", help="The management command, for example clearsessions.")
         parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="Its arguments.")
 
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._is_own_process = True
+        super().run_from_argv(argv)
+
     def handle(self, *, name: str, arguments: list[str], **options: object) -> None:
         refuse_litefs_on_windows()
-        # The timers of litefs_deploy record the result, unless they find this file.
         marker = os.environ.pop("LITEFS_SKIPPED_FILE", "")
-        is_primary = False
+        timer = _Timer(Path(marker)) if marker else None
+        with ExitStack() as running:
+            if self._must_run([name, *arguments], timer, running):
+                if timer:
+                    timer.record_start()
+                with confirmed_reads(conf.databases()):
+                    _run(name, arguments)
+
+    def _must_run(self, command: list[str], timer: _Timer | None, running: ExitStack) -> bool:
+        """Return True if this node must run the command. Wait until that is decided."""
+        if not _may_become_primary():
+            return _is_primary(command[0])
+        start = JobStart(command, timer.due if timer else self._start_time(), partial(_counted, command[0]))
         try:
-            is_primary = _is_primary(name)
-        finally:
-            if marker and not is_primary:
-                Path(marker).touch()
-        if is_primary:
-            with confirmed_reads(conf.databases()):
-                _run(name, arguments)
+            must_run = start.wait(running, self._report)
+        except CommandError:
+            if timer:
+                timer.record_miss()
+            raise
+        if start.claimant:
+            self.log(f"{command[0]} was not started again: {start.claimant!r} has just started it as the primary.")
+        return must_run
+
+    def _start_time(self) -> float:
+        """Return the Unix time at which cron has started this command. Loading the site can take long."""
+        if not self._is_own_process:
+            return time.time()
+        # `starttime` is the 20th field after the program's name, which is in parentheses (proc(5)).
+        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+        age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+        return time.time() - age
+
+    def _report(self, text: str) -> None:
+        # Cron would mail each line.
+        if self.stdout.isatty() or self.verbosity > 1:
+            self.log(text)
+
+
+class _Timer:
+    """The file through which a timer of litefs_deploy learns what has happened (templates/scheduled.service).
+
+    It is empty while this node has not started the command. The unit then keeps its last result.
+    """
+
+    def __init__(self, marker: Path) -> None:
+        self._marker = marker
+        # systemd creates the directory when the timer fires. A deploy may have delayed this process since.
+        self.due = marker.parent.stat().st_mtime
+        marker.touch()
+        # scheduled.py reads this time, too.
+        os.utime(marker.parent, (self.due, self.due))
+
+    def record_start(self) -> None:
+        self._marker.unlink()
+        os.utime(self._marker.parent, (self.due, self.due))
+
+    def record_miss(self) -> None:
+        """Let the unit record a failure at the due time. If another node has run the command, its result is later."""
+        self._marker.write_text("missed")
+        os.utime(self._marker, (self.due, self.due))
+
+
+def _may_become_primary() -> bool:
+    if not conf.is_enabled():
+        return False
+    cluster = conf.get_settings().cluster
+    return not cluster.this_node.is_witness and cluster.primary in (None, cluster.this_name)
+
+
+def _counted(name: str) -> AbstractContextManager[bool]:
+    """Return the context in which a planned change of the primary waits for the job."""
+    from litefs_django._litefs.unfinished_requests import Kind  # needs Linux
+    from litefs_django._litefs.unfinished_tasks import counted_as
+
+    if name == "litefs_promote":  # it would wait for itself
+        return nullcontext(True)
+    return counted_as(Kind.JOB, conf.get_settings().run_path)
 
 
 def _run(name: str, arguments: list[str]) -> None:

@@ -1,0 +1,62 @@
+"""`litefs_on_primary`, started on each node, while the primary changes."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.fixtures import MakeCluster
+
+# It notes its start outside of the database, and writes once the file `end` exists.
+JOB = """
+import pathlib, time
+from tests.support.project.models import Tag
+directory = pathlib.Path({!r})
+with open(directory / "starts", "a") as starts:
+    starts.write("x")
+while not (directory / "end").exists():
+    time.sleep(0.02)
+Tag.objects.get_or_create(name="billed")
+"""
+
+
+def job(directory: Path) -> list[str]:
+    return ["litefs_on_primary", "shell", "--no-imports", "--command", JOB.format(str(directory))]
+
+
+def test_a_switchover_lets_a_job_finish_and_starts_it_no_more(cluster: Cluster, tmp_path: Path) -> None:
+    old = cluster.primary
+    new, other = cluster.replicas
+    with ThreadPoolExecutor() as pool:
+        try:
+            running = pool.submit(old.succeed, *job(tmp_path))
+            cluster.wait_for((tmp_path / "starts").exists, "the job has begun")
+            assert other.succeed(*job(tmp_path)) == ""
+            promoting = pool.submit(cluster.promote, new)
+            old.wait_for_line("waiting for a cron job to end")
+            old.tag("meanwhile")
+        finally:
+            (tmp_path / "end").touch()
+        running.result()
+        promoting.result()
+    assert f"{old.name!r} has just started it" in new.succeed(*job(tmp_path))
+    assert (tmp_path / "starts").read_text() == "x"
+    assert new.tags() == ["meanwhile", "billed"]
+    # A second start on one node is a second run.
+    new.succeed(*job(tmp_path))
+    assert (tmp_path / "starts").read_text() == "xx"
+
+
+@pytest.mark.exhaustive
+def test_a_job_that_is_due_in_a_failover_runs_once(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(tables=True, LEASE_TTL=8)
+    survivors = cluster.replicas
+    (tmp_path / "end").touch()
+    cluster.primary.kill()
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(lambda node: node.succeed(*job(tmp_path)), survivors)) == ["", ""]
+    assert (tmp_path / "starts").read_text() == "x"
+    assert cluster.wait_primary(survivors).tags() == ["billed"]
