@@ -2,7 +2,8 @@
 
 A worker moves its task from Huey's queue into the schedule, in one transaction, and deletes it there when it ends. The
 id of that row is the task's *receipt*, and its timestamp is _RUNNING. So the next consumer finds each task that a crash
-or a failover has interrupted. It sets the timestamp to _DUE, and Huey's scheduler puts the task back into the queue.
+or a failover has interrupted. It sets the timestamp to _INTERRUPTED, and a worker lets the task fail. Huey then repeats
+only a task that has `retries`.
 """
 
 from __future__ import annotations
@@ -11,21 +12,23 @@ import logging
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from datetime import datetime
+from contextlib import ExitStack, contextmanager, nullcontext
+from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import huey
 from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, OperationalError, connection, transaction
 from huey.api import Task
-from huey.consumer import Consumer
+from huey.constants import EmptyData
+from huey.consumer import Consumer, Scheduler, Worker
 from huey.storage import SqliteStorage
 
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_run_id
+from litefs_django.worker_crashes import TaskInterrupted, report_interruption, running_task
 
 logger = logging.getLogger("litefs_django.tasks")
 
@@ -34,10 +37,16 @@ if not hasattr(SqliteStorage, "reserve"):
 
 # The timestamp of running tasks in the schedule: in the year 9999.
 _RUNNING = 253_370_764_800
-# The timestamp of tasks that wait to be repeated.
+# The timestamp of tasks that have begun, and wait for a worker that lets them fail.
+_INTERRUPTED = _RUNNING + 1
+# The timestamp of tasks that could not begin, and wait for the scheduler.
 _DUE = 0
-# The key of the last consumer's current_run_id() in the stored crashes. All other keys are task ids.
-_RUN_ID = ""
+# The key of the last minute whose periodic tasks were enqueued, counted from 1970.
+_LAST_MINUTE = "minute"
+_MAX_MISSED_MINUTES = 60
+
+_SET_TIMESTAMP = "UPDATE schedule SET timestamp = ? WHERE id = ? AND timestamp = ?"
+_DELETE = "DELETE FROM schedule WHERE id = ? AND timestamp = ?"
 
 
 class _Cursor:
@@ -60,14 +69,6 @@ class _Cursor:
             # The tables are missing before the first task, and after an import has replaced the database.
             self._create_tables()
             self._cursor.execute(sql, parameters)
-
-
-class _Interrupted(NamedTuple):
-    """A task that waits to be repeated."""
-
-    receipt: int
-    data: bytes
-    was_running: bool  # False if it was already waiting when the last consumer ended
 
 
 class _Postponed(threading.local):
@@ -101,7 +102,6 @@ class DatabaseStorage(SqliteStorage):
 
     def reserve(self) -> tuple[bytes | None, int | None]:
         """Return the next task and its id in the schedule."""
-        self.write_postponed()
         if not self.enqueued_items(limit=1):
             return None, None
         with self.db(commit=True) as cursor:
@@ -112,18 +112,33 @@ class DatabaseStorage(SqliteStorage):
             cursor.execute("INSERT INTO schedule (queue, data, timestamp) VALUES (?, ?, ?)", values)
             return data, cursor.lastrowid
 
+    def reserve_interrupted(self) -> tuple[bytes | None, int | None]:
+        """Return a task that was interrupted, and its id in the schedule."""
+        self.write_postponed()
+        sql = "SELECT data, id FROM schedule WHERE queue = ? AND timestamp = ? ORDER BY id LIMIT 1"
+        for data, receipt in self.sql(sql, [self.name, _INTERRUPTED], results=True):
+            with self.db(commit=True) as cursor:
+                cursor.execute(_SET_TIMESTAMP, [_RUNNING, receipt, _INTERRUPTED])
+                if cursor.rowcount:  # otherwise, another worker has it
+                    return data, receipt
+        return None, None
+
     def ack(self, receipt: int) -> None:
         """Delete a task that has ended. After an import, a task that still waits can have its id."""
-        self._write_or_postpone("DELETE FROM schedule WHERE id = ? AND timestamp = ?", [receipt, _RUNNING])
+        self._write_or_postpone(_DELETE, [receipt, _RUNNING])
+
+    def ack_now(self, receipt: int) -> None:
+        """Delete a task in the caller's transaction. Unlike `ack`, this has no effect if that fails."""
+        self.sql(_DELETE, [receipt, _RUNNING], commit=True)
 
     def delete_data(self, key: str) -> bool:
         """Delete a value, for example a lock. A lock that remained would stop its task from running again."""
         return self._write_or_postpone("DELETE FROM kv WHERE queue = ? AND key = ?", [self.name, key])
 
-    def repeat_later(self, receipt: int) -> None:
-        """Schedule a running task again, as soon as this worker can write."""
-        sql = "UPDATE schedule SET timestamp = ? WHERE id = ? AND timestamp = ?"
-        self._postponed.statements.append((sql, [_DUE, receipt, _RUNNING]))
+    def give_back(self, receipt: int, *, has_begun: bool) -> None:
+        """Leave a running task to another worker, as soon as this one can write."""
+        timestamp = _INTERRUPTED if has_begun else _DUE
+        self._postponed.statements.append((_SET_TIMESTAMP, [timestamp, receipt, _RUNNING]))
 
     def write_postponed(self) -> None:
         """Run the statements that this worker could not run. Raise OperationalError if it still cannot."""
@@ -142,39 +157,42 @@ class DatabaseStorage(SqliteStorage):
             self._postponed.statements.insert(0, (sql, parameters))
             raise
 
-    def repeat_interrupted(self) -> list[_Interrupted]:
-        """Schedule and return the tasks that an earlier consumer has not finished, and release their locks."""
+    def mark_interrupted(self) -> None:
+        """Mark the tasks that an earlier consumer has not finished, and release their locks."""
         locks = f"{self.name}.lock."
         sql = "DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?"
         self.sql(sql, [self.name, len(locks), locks], commit=True)
-
-        sql = "SELECT id, data, timestamp FROM schedule WHERE queue = ? AND timestamp IN (?, ?) ORDER BY id"
-        rows = self.sql(sql, [self.name, _DUE, _RUNNING], results=True)
-
         sql = "UPDATE schedule SET timestamp = ? WHERE queue = ? AND timestamp = ?"
-        self.sql(sql, [_DUE, self.name, _RUNNING], commit=True)
-        return [_Interrupted(receipt, data, was_running=timestamp == _RUNNING) for receipt, data, timestamp in rows]
+        self.sql(sql, [_INTERRUPTED, self.name, _RUNNING], commit=True)
 
-    def mark_running(self, receipt: int) -> None:
-        self.sql("UPDATE schedule SET timestamp = ? WHERE id = ?", [_RUNNING, receipt], commit=True)
+
+class _Worker(Worker):
+    """A worker for whose task a planned change of the primary waits."""
+
+    def loop(self, now: datetime | None = None) -> None:
+        with ExitStack() as self._running:
+            if self._running.enter_context(running_task()):
+                super().loop(now)
+            else:
+                self.sleep()
+
+    def sleep(self) -> None:
+        self._running.close()
+        super().sleep()
+
+
+class _Scheduler(Scheduler):
+    def enqueue_periodic_tasks(self, now: datetime | None) -> None:
+        try:
+            self.huey.enqueue_periodic()
+        except Exception:
+            logger.exception("Cannot enqueue the periodic tasks. The next attempt is in a minute.")
 
 
 class _Consumer(Consumer):
-    """Runs the `suspects` one by one before its workers start, so that a further crash has only one possible cause."""
-
-    suspects: Sequence[Task] = ()
-
-    def start(self) -> None:
-        if self.suspects:
-            worker = self._create_worker()
-            worker.initialize()
-            for task in self.suspects:
-                try:
-                    self.huey.run_suspect(task)
-                except Exception:
-                    logger.exception("Unhandled error during execution of task %s.", task.id)
-            worker.shutdown()
-        super().start()
+    # For Huey's `_create_worker` and `_create_scheduler`.
+    worker_class = _Worker
+    scheduler_class = _Scheduler
 
     def check_worker_health(self) -> bool:
         """Restart after a worker process was killed: only a new consumer can release the locks of its task."""
@@ -185,12 +203,19 @@ class _Consumer(Consumer):
         return bool(super().check_worker_health())
 
 
-def _without_exit(execute: Callable[[], Any]) -> Any:
+def _run(task: Task, execute: Callable[[], Any]) -> Any:
     """Let a task fail that calls sys.exit(). Huey would end the worker, and leave the task running."""
+    task.has_begun = True
     try:
         return execute()
     except SystemExit as error:
         raise RuntimeError(f"The task has called sys.exit({error.code!r}).") from error
+
+
+def _fail(task: Task) -> NoReturn:
+    if not task.retries:
+        report_interruption(task.id, task.name)
+    raise TaskInterrupted(f"{task.name} ({task.id})")
 
 
 class DatabaseHuey(huey.Huey):
@@ -200,69 +225,83 @@ class DatabaseHuey(huey.Huey):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # By the id of a task, how often a worker has died while it ran. `_stored_crashes` is for the next consumer.
-        self._crashes: dict[str, int] = {}
-        self._stored_crashes = DatabaseStorage(f"{self.name}:crashes")
+        # With the queue's own name, the value would be among the results.
+        self._periodic = DatabaseStorage(f"{self.name}:periodic")
 
     def create_consumer(self, **options: Any) -> Consumer:
         consumer = _Consumer(self, **options)
         if not self.immediate:  # otherwise, the consumer explains that it cannot run
             with transaction.atomic():
-                interrupted = self._repeat_interrupted()
-            # A crash counts for each task that was running. So a task's last chance is a run without any other.
-            consumer.suspects = [task for task in interrupted if self._crashes.get(task.id, 0) >= MAX_CRASHES - 1]
+                self.storage.mark_interrupted()
             self.on_shutdown(__name__)(self.storage.write_postponed)  # --max-tasks replaces workers
         return consumer
 
-    def _repeat_interrupted(self) -> list[Task]:
-        """Schedule the interrupted tasks, and return them. Count a crash for each if the last consumer has died."""
-        stored = self._stored_crashes.result_items()
-        run_id = current_run_id().encode()
-        # The run id changes if litefs_run has stopped the last consumer, or LiteFS has restarted.
-        has_crashed = stored.pop(_RUN_ID, None) == run_id
-        self._stored_crashes.put_data(_RUN_ID, run_id)
-        self._crashes = {task_id: int(count) for task_id, count in stored.items()}
-        tasks = []
-        for receipt, data, was_running in self.storage.repeat_interrupted():
-            try:
-                task = self.deserialize_task(data)
-            except Exception:  # for example, the function no longer exists; Huey's scheduler reports that
-                continue
-            task.receipt = receipt
-            tasks.append(task)
-            if has_crashed and was_running:
-                self._crashes[task.id] = self._crashes.get(task.id, 0) + 1
-                self._stored_crashes.put_data(task.id, b"%d" % self._crashes[task.id])
-        return tasks
-
-    def run_suspect(self, task: Task) -> None:
-        """Run an interrupted task. After MAX_CRASHES, let it fail like any other task instead, without retries."""
-
-        def fail() -> NoReturn:
-            raise WorkerCrashed(f"{task.name} ({task.id})")
-
-        if self._crashes[task.id] >= MAX_CRASHES:
-            task.execute = fail
-            task.retries = 0
-        self.storage.mark_running(task.receipt)
-        self.execute(task)
-        self.ack(task)
-
-    def ack(self, task: Task) -> None:
-        super().ack(task)
-        if task.receipt is not None and self._crashes.pop(task.id, 0):
-            self._stored_crashes.delete_data(task.id)
+    def dequeue(self) -> Task | None:
+        """Return the next task. Interrupted ones come first, and raise TaskInterrupted in place of their function."""
+        data, receipt = (None, None) if self.immediate else self.storage.reserve_interrupted()
+        if data is None:
+            return super().dequeue()
+        task = self.deserialize_task(data)
+        task.receipt = receipt
+        # A task whose time has not come was interrupted on its way into the schedule.
+        if self.ready_to_run(task):
+            task.has_begun = True
+            task.expires_resolved = None  # Huey would drop the task without an error
+            task.execute = partial(_fail, task)
+        return task
 
     def execute(self, task: Task, timestamp: datetime | None = None) -> Any:
-        if not self.immediate:
-            task.execute = partial(_without_exit, task.execute)
+        if self.immediate:
+            return super().execute(task, timestamp)
+        task.execute = partial(_run, task, task.execute)
         try:
             return super().execute(task, timestamp)
         except OperationalError:
             # Huey handles errors of the task itself. This one is from its own queries, such as "database is locked".
-            if not self.immediate:
-                self.storage.repeat_later(task.receipt)
+            self.storage.give_back(task.receipt, has_begun=getattr(task, "has_begun", False))
             raise
+
+    def add_schedule(self, task: Task) -> None:
+        """Schedule a task. One that a worker holds stops running in the same transaction, so it never exists twice."""
+        if self.immediate or task.receipt is None:
+            super().add_schedule(task)
+            return
+        with transaction.atomic():
+            super().add_schedule(task)
+            self.storage.ack_now(task.receipt)
+        # Another task may get this id now.
+        task.receipt = None
+
+    def enqueue_periodic(self) -> None:
+        """Enqueue each periodic task that has become due since the last call, on whichever node that was.
+
+        Huey checks only the current minute. So it skips the minutes of a failover, and repeats that of a restart.
+        """
+        now = int(time.time() // 60)
+        if not self._registry.periodic_tasks:
+            return
+        minutes = self._unchecked_minutes(now)
+        if not minutes:
+            return
+        # A task that was due several times runs once.
+        tasks = {type(task): task for minute in minutes for task in self.read_periodic(self._as_datetime(minute))}
+        with transaction.atomic():
+            self._periodic.put_data(_LAST_MINUTE, b"%d" % now)
+            for task in tasks.values():
+                logging.getLogger("huey.consumer.Scheduler").info("Enqueueing periodic task %s.", task)
+                self.enqueue(task)
+
+    def _unchecked_minutes(self, now: int) -> range:
+        stored = self._periodic.peek_data(_LAST_MINUTE)
+        last = now - 1 if stored is EmptyData else int(stored)
+        if abs(now - last) > _MAX_MISSED_MINUTES:  # after a long outage, a restore, or with a wrong clock
+            logger.error("Skipping the periodic tasks that were due since %s.", self._as_datetime(last))
+            last = now - 1
+        return range(last + 1, now + 1)
+
+    def _as_datetime(self, minute: int) -> datetime:
+        """Return a time without a zone, as Huey uses them."""
+        return datetime.fromtimestamp(60 * minute, UTC if self.utc else None).replace(tzinfo=None)
 
     def read_schedule(self, timestamp: datetime | None = None) -> list[Task]:
         """Move due tasks into the queue, all in one transaction. So the consumer gets none to move."""

@@ -4,7 +4,8 @@ A site on three nodes gets LITEFS_BENCH_TASKS requests for each event. Each requ
 takes 0.15 s and writes another row. Both events happen while a task runs and others wait: up to three planned changes
 of the primary, then SIGKILL of all its processes. `never` are saved rows whose task has not run at the end.
 
-Two queues lose tasks: django-tasks-db without the command in docs/howto/tasks.md, and APScheduler.
+Two queues lose tasks silently: django-tasks-db without the command in docs/howto/tasks.md, and APScheduler. With that
+command, and with Huey, a task that SIGKILL has interrupted counts as `never`, but is marked as failed.
 LITEFS_BENCH_QUEUES selects queues, separated by "/".
 """
 

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
+from huey import crontab
 from huey.consumer import WorkerRecycle
 from huey.exceptions import ConfigurationError, TaskException, TaskLockedException
 
+from litefs_django import huey as module
+from litefs_django._litefs import unfinished_requests
+from litefs_django._litefs.unfinished_requests import Kind
+from litefs_django._litefs.unfinished_tasks import Drain, counted_as
 from litefs_django.huey import DatabaseHuey
 from tests.unit.database import django_db_setup
 
@@ -24,6 +34,15 @@ def huey() -> Iterator[DatabaseHuey]:
     huey.create_consumer()
     yield huey
     huey.storage.flush_all()
+    huey._periodic.flush_all()
+
+
+@pytest.fixture(autouse=True)
+def reported(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the tasks that the status would report."""
+    names: list[str] = []
+    monkeypatch.setattr(module, "report_interruption", lambda task_id, name: names.append(name))
+    return names
 
 
 def run_next(huey: DatabaseHuey) -> object:
@@ -51,27 +70,99 @@ def test_a_task_that_ends_after_an_import_leaves_the_one_that_has_its_id(huey: D
     running = huey.dequeue()
     huey.storage.flush_schedule()
     huey.add_schedule(name.s("imported", delay=3600))
-    huey.storage.repeat_later(running.receipt)
+    huey.storage.give_back(running.receipt, has_begun=False)
     huey.storage.write_postponed()
     huey.ack(running)
     huey.read_schedule()
     assert [task.args for task in huey.scheduled()] == [("imported",)]
 
 
-def test_the_next_consumer_repeats_interrupted_tasks(huey: DatabaseHuey) -> None:
-    name = huey.task()(lambda name: name)
-    name("ended")
-    name("interrupted")
-    assert run_next(huey) == "ended"
+@pytest.mark.parametrize("options", [{}, {"expires": -1}])
+def test_the_next_consumer_fails_interrupted_tasks(
+    huey: DatabaseHuey, reported: list[str], options: dict[str, int]
+) -> None:
+    calls = Mock(return_value=None)
+    result = huey.task(name="charge", **options)(lambda: calls())()
     assert huey.dequeue() is not None
     assert huey.lock_task("report").acquire()
-    huey.read_schedule()
-    assert huey.pending_count() == 0
+    assert huey.dequeue() is None
     huey.create_consumer()
     assert not huey.is_locked("report")
-    huey.read_schedule()
-    assert run_next(huey) == "interrupted"
-    assert huey.scheduled_count() == 0
+    run_next(huey)
+    with pytest.raises(TaskException, match="TaskInterrupted"):
+        result()
+    assert (calls.call_count, reported) == (0, ["charge"])
+    assert (huey.dequeue(), huey.scheduled_count()) == (None, 0)
+
+
+@pytest.mark.parametrize("delay", [0, 1e-6])
+def test_an_interruption_uses_one_of_the_retries(huey: DatabaseHuey, reported: list[str], delay: float) -> None:
+    huey.task(name="report", retries=1, retry_delay=delay)(lambda: 5)()
+    for expected in ([], ["report"]):
+        huey.read_schedule()
+        assert huey.dequeue() is not None
+        huey.create_consumer()
+        run_next(huey)
+        assert reported == expected
+    assert (huey.pending_count(), huey.scheduled_count()) == (0, 0)
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_a_later_task_survives_its_way_into_the_schedule(huey: DatabaseHuey, is_scheduled: bool) -> None:
+    huey.task()(lambda: 5).schedule(delay=3600)
+    task = huey.dequeue()
+    if is_scheduled:
+        huey.execute(task)
+    huey.create_consumer()
+    if not is_scheduled:
+        run_next(huey)
+    assert (huey.dequeue(), huey.scheduled_count()) == (None, 1)
+
+
+def test_a_planned_stop_waits_for_a_task_and_starts_no_other(
+    huey: DatabaseHuey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unfinished_requests.create_file(tmp_path)
+    monkeypatch.setattr(module, "running_task", partial(counted_as, Kind.TASK, tmp_path))
+    seen = []
+
+    def look(seconds: float = 0) -> None:
+        with closing(Drain(tmp_path)) as drain:
+            seen.append(drain.has_tasks())
+
+    ((worker, _),) = huey.create_consumer().worker_threads
+    worker.stop_flag = Mock(wait=look)
+    huey.task()(look)()
+    with closing(Drain(tmp_path)):
+        worker.loop()
+    assert huey.pending_count() == 1
+    worker.loop()
+    worker.loop()
+    assert seen == [False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("checks", "expected"),
+    [
+        (["04:00:01", "04:00:30", "04:01:30"], {"daily": 1, "minutely": 2}),  # a restart
+        (["03:59:50", "04:02:10"], {"daily": 1, "minutely": 2}),  # a failover
+        (["04:00:01", "03:59:59", "04:00:59"], {"daily": 1, "minutely": 1}),  # the next node's clock is behind
+        (["04:01:00"], {"daily": 0, "minutely": 1}),  # the first start
+        (["01:00:00", "04:30:00"], {"daily": 0, "minutely": 2}),  # a restore
+        (["23:00:00", "04:00:00"], {"daily": 1, "minutely": 2}),  # a wrong clock
+    ],
+)
+def test_periodic_tasks_are_enqueued_once(
+    huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch, checks: list[str], expected: dict[str, int]
+) -> None:
+    huey.periodic_task(crontab(minute="0", hour="4"), name="daily")(print)
+    huey.periodic_task(crontab(), name="minutely")(print)
+    for check in checks:
+        now = datetime.fromisoformat(f"2030-01-01 {check}").replace(tzinfo=UTC)
+        monkeypatch.setattr(module, "time", Mock(time=now.timestamp))
+        huey.create_consumer()._create_scheduler().enqueue_periodic_tasks(None)
+    names = [task.name for task in huey.pending()]
+    assert {name: names.count(name) for name in expected} == expected
 
 
 def set_read_only(is_read_only: bool) -> None:
@@ -79,13 +170,12 @@ def set_read_only(is_read_only: bool) -> None:
         cursor.execute(f"PRAGMA query_only = {is_read_only}")
 
 
-def test_a_task_runs_again_if_its_result_cannot_be_saved(huey: DatabaseHuey) -> None:
+def test_a_task_fails_if_its_result_cannot_be_saved(huey: DatabaseHuey, reported: list[str]) -> None:
     """Its lock cannot be released either."""
-    outages = [True, False]
 
     def report() -> int:
         with huey.lock_task("report"):
-            set_read_only(outages.pop(0))
+            set_read_only(True)
         return 5
 
     result = huey.task()(report)()
@@ -93,10 +183,22 @@ def test_a_task_runs_again_if_its_result_cannot_be_saved(huey: DatabaseHuey) -> 
         with pytest.raises(OperationalError):
             run_next(huey)
     set_read_only(False)
+    run_next(huey)
+    with pytest.raises(TaskException, match="TaskInterrupted"):
+        result()
+    assert not huey.is_locked("report")
+    assert (reported, huey.scheduled_count()) == (["report"], 0)
+
+
+def test_a_task_that_could_not_begin_runs_later(huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch) -> None:
+    huey.task()(lambda: 5)()
+    with monkeypatch.context() as patched:
+        patched.setattr(huey, "is_revoked", Mock(side_effect=OperationalError("database is locked")))
+        with pytest.raises(OperationalError):
+            run_next(huey)
     assert huey.dequeue() is None
     huey.read_schedule()
-    assert run_next(huey) == result() == 5
-    assert huey.scheduled_count() == 0
+    assert run_next(huey) == 5
 
 
 def test_an_ended_task_is_deleted_later_after_an_error(huey: DatabaseHuey) -> None:
@@ -110,15 +212,15 @@ def test_an_ended_task_is_deleted_later_after_an_error(huey: DatabaseHuey) -> No
     assert huey.scheduled_count() == 0
 
 
-def test_a_task_runs_again_if_its_worker_is_replaced(huey: DatabaseHuey) -> None:
+def test_a_task_is_not_forgotten_if_its_worker_is_replaced(huey: DatabaseHuey, reported: list[str]) -> None:
     ((worker, _),) = huey.create_consumer(max_tasks=1).worker_threads
     huey.task()(set_read_only)(True)
     with pytest.raises(WorkerRecycle):
         worker.loop()
     set_read_only(False)
     worker.shutdown()
-    huey.read_schedule()
-    assert huey.pending_count() == 1
+    run_next(huey)
+    assert reported == ["set_read_only"]
 
 
 def test_due_tasks_are_not_lost_if_one_cannot_be_queued(huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch) -> None:

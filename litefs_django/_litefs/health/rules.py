@@ -26,6 +26,10 @@ REPLACE_FIXED_PRIMARY = (
 _CATCH_UP = "Run `litefs_deploy restart {node}`. It switches the machine, or names the command that does."
 _CHECK = "Run `manage.py litefs_check` on {node}."
 _DISMISS = "Find the lost rows, then run on {node}: manage.py litefs_status --dismiss"
+_DISMISS_TASKS = (
+    "Check what each task has done, and enqueue it again if necessary. Then run on {node}: manage.py litefs_status "
+    "--dismiss"
+)
 _START = "Check that litefs_run is running on the other nodes, and that they are connected to the primary."
 _SPEED_UP = (
     "Make these views faster, cache them, or move their work to a task. Otherwise, use machines with more cores."
@@ -104,6 +108,7 @@ class Rule(Enum):
     WORKER_EXITS = "error", "workers", _NO_JOBS, _LOG, run.LOGS
     WORKER_ORPHANS = "error", "supervisor", _NO_JOBS, "The commands start once these processes have ended."
     THREAD_DIED = "error", "workers", _NO_JOBS, _MOVE_THREAD
+    TASK_INTERRUPTED = "warning", "workers", _NO_JOBS, _DISMISS_TASKS, run.DISMISS
     SCHEDULE_FAILED = "error", "workers", _NO_JOBS, "Read `litefs_deploy logs`, and run the command's unit again."
     CADDY_DOWN = "error", "server", _FAILS, "Run `systemctl start caddy` on {node}, or deploy."
     CERTIFICATE_EXPIRES = "error", "server", _NO_HTTPS, "Read `journalctl -u caddy` on {node}. Check DNS and port 80."

@@ -17,6 +17,7 @@ from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.databases.transaction_files import last_write_time
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
+from litefs_django._litefs.health import interrupted_tasks
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.control import (
@@ -118,6 +119,7 @@ class ControlRequests:
                 *self.run_files.problems(),
                 *self.directories.problems(),
                 *self.health.reports.problems(),
+                *([] if has_no_disk else interrupted_tasks.problems(config.data_path)),
             ],
             failing_servers=self.health.confirm_failing_servers(),
             overload=overload.read(config.run_path),

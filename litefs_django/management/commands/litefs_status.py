@@ -16,6 +16,7 @@ from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import cluster_status
 from litefs_django._litefs.diagnosis.status_json import as_dict
+from litefs_django._litefs.health import interrupted_tasks
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.replication import unreplicated
@@ -38,14 +39,16 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--dismiss",
             action="store_true",
-            help="Remove this node's unreplicated transactions, which were kept aside.",
+            help="Remove this node's list of interrupted tasks. Without one, remove its unreplicated transactions.",
         )
 
     def handle(self, *, format: str, watch: bool, dismiss: bool, **options: object) -> None:
         settings = require_settings()
         self._is_own_litefs = is_own_litefs(settings)
         if dismiss:
-            self._dismiss(settings.data_path)
+            # Not both at once: whoever has checked the tasks may still need the transactions.
+            if not self._dismiss_tasks(settings.data_path):
+                self._dismiss(settings.data_path)
             return
         is_healthy = False
         try:
@@ -60,6 +63,17 @@ class Command(LiteFSCommand):
             self.stdout.write("")
         if not is_healthy:
             sys.exit(1)
+
+    def _dismiss_tasks(self, data_path: Path) -> bool:
+        """Return True if there were interrupted tasks."""
+        try:
+            tasks = interrupted_tasks.dismiss(data_path)
+        except OSError as error:
+            directory = data_path / interrupted_tasks.DIRECTORY
+            raise CommandError(f"{directory} cannot be emptied: {error.strerror}.") from error
+        for task in tasks:
+            self.stdout.write(f"Dismissed: the interrupted task {task}")
+        return bool(tasks)
 
     def _dismiss(self, data_path: Path) -> None:
         try:

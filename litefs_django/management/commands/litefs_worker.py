@@ -1,4 +1,4 @@
-"""`manage.py litefs_worker`: the worker of django-tasks-db, which also repeats the tasks that were interrupted."""
+"""`manage.py litefs_worker`: the worker of django-tasks-db, for a site whose primary can change."""
 
 from __future__ import annotations
 
@@ -9,11 +9,18 @@ from typing import Any
 
 from django.apps import apps
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import router
 
 from litefs_django import conf
 from litefs_django._litefs.system.node_file import name_digest
 from litefs_django.management.windows import refuse_litefs_on_windows
-from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_run_id
+from litefs_django.worker_crashes import (
+    MAX_CRASHES,
+    TaskInterrupted,
+    WorkerCrashed,
+    current_run_id,
+    report_interruption,
+)
 
 logger = logging.getLogger("litefs_django.tasks")
 
@@ -29,12 +36,17 @@ class Command(DatabaseWorker):
     """Counts crashes in a task's worker_ids: two consecutive ids that end with the same run id mean a crash."""
 
     help = (
-        "Runs db_worker of django-tasks-db. Repeats interrupted tasks first, and fails those that have "
-        f"killed their worker {MAX_CRASHES} times. Start one for each queue, with litefs_run --on-primary."
+        "Runs the tasks of django-tasks-db, each at most once. Marks interrupted tasks as failed first. Start one for "
+        "each queue, with litefs_run --on-primary."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         super().add_arguments(parser)
+        parser.add_argument(
+            "--repeat-interrupted",
+            action="store_true",
+            help=f"Run an interrupted task again, unless it has killed its worker {MAX_CRASHES} times.",
+        )
         # With DEBUG, the reloader's second process would keep running if litefs_run is killed.
         parser.set_defaults(reload=False)
 
@@ -42,18 +54,45 @@ class Command(DatabaseWorker):
         refuse_litefs_on_windows()
         if DatabaseWorker is BaseCommand:
             raise CommandError('INSTALLED_APPS lacks "django_tasks_db". Install django-tasks-db, and add it there.')
+        if options["exclude_queues"] and "*" not in options["queue_name"].split(","):
+            raise CommandError("--exclude-queues can only be used with --queue-name=*")
         if not options["reload"]:  # the reloader runs this method in two processes
             self._lock = _lock_queues(options["backend_name"], options["queue_name"], options["exclude_queues"])
         self.configure_logging(options["verbosity"])
         run_id = current_run_id()
         for result in _running_tasks(options["backend_name"], options["queue_name"], options["exclude_queues"]):
-            if _has_crashed_too_often(result.worker_ids, run_id):
-                _fail(result)
+            task = f"{result.task_path} ({result.id})"
+            if not options["repeat_interrupted"]:
+                _fail(result, TaskInterrupted(task))
+            elif _has_crashed_too_often(result.worker_ids, run_id):
+                _fail(result, WorkerCrashed(task))
             else:
                 result.status = "READY"
                 result.save(update_fields=["status"])
         options["worker_id"] = f"{options['worker_id'][: _MAX_ID_LENGTH - len(run_id) - 1]}@{run_id}"
-        super().handle(**options)
+        if options["reload"]:
+            super().handle(**options)
+        else:
+            _run_worker(options)
+
+
+def _run_worker(options: dict[str, Any]) -> None:
+    from django_tasks_db.management.commands.db_worker import Worker
+
+    from litefs_django.management import task_worker
+
+    worker = Worker(
+        queue_names=options["queue_name"].split(","),
+        excluded_queue_names=options["exclude_queues"].split(","),
+        backend_name=options["backend_name"],
+        worker_id=options["worker_id"],
+        interval=options["interval"],
+        batch=options["batch"],
+        startup_delay=options["startup_delay"],
+        max_tasks=options["max_tasks"],
+    )
+    worker.configure_signals()
+    task_worker.run(worker)
 
 
 def _has_crashed_too_often(worker_ids: list[str], run_id: str) -> bool:
@@ -72,8 +111,8 @@ def _lock_queues(backend: str, queues: str, excluded: str) -> object:
     lock = FileLock(conf.get_settings().run_path / f"worker-{name_digest(f'{backend} {queues} {excluded}'):x}")
     if not lock.acquire(0):
         raise CommandError(
-            f"Another litefs_worker runs for --queue-name {queues}. A second one would repeat its running task. Stop "
-            "that worker first, or choose another queue."
+            f"Another litefs_worker runs for --queue-name {queues}. A second one would take its running task for "
+            "interrupted. Stop that worker first, or choose another queue."
         )
     return lock
 
@@ -82,17 +121,19 @@ def _running_tasks(backend: str, queues: str, excluded: str) -> list[Any]:
     """Return the running tasks of this backend and these queues."""
     from django_tasks_db.models import DBTaskResult
 
-    results = DBTaskResult.objects.running().filter(backend_name=backend)
-    if "*" not in queues.split(","):
-        results = results.filter(queue_name__in=queues.split(","))
-    return list(results.exclude(queue_name__in=excluded.split(",")))
+    from litefs_django.management.task_worker import in_queues
+
+    return list(in_queues(DBTaskResult.objects.running(), backend, queues.split(","), excluded.split(",")))
 
 
-def _fail(result: Any) -> None:
+def _fail(result: Any, error: Exception) -> None:
     from django_tasks_db.compat import task_finished
+    from django_tasks_db.utils import exclusive_transaction
 
-    error = WorkerCrashed(f"{result.task_path} ({result.id})")
-    result.set_failed(error)
+    # A replica fails before the report. A worker that dies after it leaves the task to the next one.
+    with exclusive_transaction(router.db_for_write(type(result), instance=result)):
+        result.set_failed(error)
+        report_interruption(str(result.id), result.task_path)
     logger.error("%s", error)
     try:
         task_finished.send(sender=type(result.task.get_backend()), task_result=result.task_result)
