@@ -14,11 +14,15 @@ from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf, node
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.job_start import JobStart
 from litefs_django.management.windows import refuse_litefs_on_windows
+
+_ANSWER_TIMEOUT = 1.0  # seconds
 
 
 class Command(LiteFSCommand):
@@ -105,7 +109,12 @@ class _Timer:
 def _may_become_primary() -> bool:
     if not conf.is_enabled():
         return False
-    cluster = conf.get_settings().cluster
+    settings = conf.get_settings()
+    cluster = settings.cluster
+    if is_own_litefs(settings):
+        # Only the site's litefs.yml has this fact. A LiteFS that does not answer may be restarting.
+        info = peers_from_settings(settings).find_info(cluster.this_name, _ANSWER_TIMEOUT)
+        return info is None or info.candidate
     return not cluster.this_node.is_witness and cluster.primary in (None, cluster.this_name)
 
 
