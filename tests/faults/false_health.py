@@ -11,7 +11,7 @@ PATIENCE = 15.0  # seconds without a write through a node
 
 def watch_health(play: Round, verdicts: list[bool]) -> None:
     """Run until the round stops. Add each verdict of litefs_status to `verdicts`, and the wrong ones to the round."""
-    began, nodes = now(), play.cluster.nodes
+    began, nodes = now(), play.cluster.data_nodes
 
     def fails(node: Node) -> bool:
         last = max((write.ended for write in play.acknowledged() if write.asked == node.name), default=began)

@@ -52,7 +52,7 @@ class Round(Traffic):
     """Cause the faults in the block of `playing`. Afterwards, `problems` has the findings."""
 
     def __init__(self, cluster: Cluster, fault: str, chance: random.Random) -> None:
-        super().__init__(cluster.nodes)
+        super().__init__(cluster.data_nodes)
         self.cluster, self.fault, self.chance = cluster, fault, chance
         self.service = cluster.directory / f"calls-of-{self.name}"
         # The faults change these.
@@ -110,7 +110,9 @@ class Round(Traffic):
         while not self.stopping.is_set():
             kind, method, hold = chance.choice(TRANSACTIONS), chance.choice(["POST", "POST", "GET"]), self._hold(chance)
             # On the primary itself, so that the transaction continues when the network fails.
-            primary = next((node for node in self.cluster.nodes if hold and node.node_file.has_valid_lease()), None)
+            primary = next(
+                (node for node in self.cluster.data_nodes if hold and node.node_file.has_valid_lease()), None
+            )
             write = self._send(partial(visitor.write, kind=kind, hold=hold, method=method), chance, primary)
             if write.outcome is Outcome.UNKNOWN:
                 visitor = self.new_visitor()  # it may still be applied, after a later write of this visitor
@@ -120,7 +122,7 @@ class Round(Traffic):
     def _send(self, request: Callable[[Node], Visit], chance: random.Random, node: Node | None = None) -> Visit:
         """Choose a node with the fewest open requests, as a load balancer does. Pause after the response."""
         with self._lock:
-            node = node or min(self.cluster.nodes, key=lambda each: (self._open_requests[each], chance.random()))
+            node = node or min(self.cluster.data_nodes, key=lambda each: (self._open_requests[each], chance.random()))
             self._open_requests[node] += 1
         visit = self.note(request(node))
         with self._lock:
@@ -170,7 +172,11 @@ class Round(Traffic):
         def recover(node: Node) -> tuple[float, float]:
             return self._restart(node) if node in self.ended else self.healed, self.wait_working(node)
 
-        times = at_once([partial(recover, node) for node in self.cluster.nodes if node not in self.lost_machines])
+        for witness in (node for node in self.ended if node.is_witness):
+            witness.wait()
+            witness.kill_remaining()
+            witness.start()
+        times = at_once([partial(recover, node) for node in self.cluster.data_nodes if node not in self.lost_machines])
         latest = max(since for since, _ in times) if self.needs_ended else -math.inf
         self.settling = [max(0.0, worked - max(since, latest)) for since, worked in times]
         for node in self.lost_machines:
@@ -187,7 +193,7 @@ class Round(Traffic):
     def _judge(self, earlier: list[str]) -> None:
         self.calm_after = math.inf
         visitor = self.new_visitor()  # who must see each write at once
-        for node in self.cluster.nodes:
+        for node in self.cluster.data_nodes:
             self.visits += [visitor.write(self.cluster.others(node)[0]), visitor.read(node)]
         self.problems += [*self._ask_threads(), *self.findings(self.cluster)]
         rows = self.primary.tags()
@@ -206,7 +212,7 @@ class Round(Traffic):
         if self.primary.litefs.get("READS") == []:  # no request reaches the views of a replica
             views = [visit for visit in views if visit.by == self.cluster.primary.name]
         threads = {visit.thread: visit.by for visit in views if visit.thread}
-        nodes, first, began = self.cluster.nodes * THREADS, len(self.visits), now()
+        nodes, first, began = self.cluster.data_nodes * THREADS, len(self.visits), now()
         while True:
             # Longer with each attempt, until the server needs all of its threads at once.
             hold = 0.02 * (1 + now() - began)

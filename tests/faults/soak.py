@@ -83,6 +83,7 @@ class Soak:
             cluster = Cluster(
                 Path(directory),
                 len(options.regions),
+                witnesses=options.witnesses,
                 server="uvicorn" if options.asgi else "gunicorn",
                 # Fewer in all than there are visitors, so that waiting requests can block all of them.
                 server_options=[] if options.asgi else ["--threads=7"],
@@ -124,6 +125,10 @@ class Soak:
         files = sum(use.version is not None for owner in play.file_owners for use in owner.uses)
         figures = f"{len(play.visits)} requests, {len(play.lost)} lost, {files} uses of files"
         figures += f", {len(play.calls())} calls of the service"
+        lines = [line for node, size in log_sizes.items() for line in _lines_after(node, size)]
+        waiting = sum("waits for its outcome" in line for line in lines)
+        unknown = sum("may or may not have succeeded" in line and "CommitOutcomeUnknown" not in line for line in lines)
+        figures += f", {waiting} commits waited for their outcome, {unknown} unknown"
         figures += f", settled after {settling:.1f} s"
         figures += f", longest pause {play.longest_pause:.1f} s"
         print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
@@ -198,6 +203,7 @@ def main() -> int | str:
     parser.add_argument("--reads", action="store_true", help="let replicas run all pages, with READS")
     parser.add_argument("--asynchronous", action="store_true", help="turn SYNCHRONOUS_MODE off: faults may lose writes")
     parser.add_argument("--regions", default="AAA", help="a node for each letter: B is 30 ms from A, and 90 ms from C")
+    parser.add_argument("--witnesses", type=int, default=0, help="so many of the nodes have no data")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     parser.add_argument("--first", type=int, default=1, help="begin with this round of the seed")
     parser.add_argument("--rounds", type=int, help="stop after so many rounds")

@@ -205,6 +205,10 @@ class Cluster(CleanedUp):
         return [node for node in self.nodes if node not in nodes and not node.is_witness]
 
     @property
+    def data_nodes(self) -> list[Node]:
+        return self.others()
+
+    @property
     def bare_nodes(self) -> list[BareNode]:
         return [node for node in self.nodes if isinstance(node, BareNode)]
 

@@ -82,10 +82,11 @@ class Candidacy:
     is_stopping: Callable[[], bool]  # True during a planned stop of this node
     receipts: ReceiptSender | None  # None on a witness
     replay: Callable[[Positions, Positions], bool]  # safekeeping.replay, with `applied` and `target`. Blocks.
-    fetch: Callable[..., Awaitable[None]]  # replication/last_transactions.py, with the arguments from `node` on
+    fetch: Callable[..., Awaitable[bool]]  # replication/last_transactions.py, with the arguments from `node` on
 
     def __post_init__(self) -> None:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
+        self.inexact_start = 0  # the grant before which LiteFS may apply more than it has reported in `positions`
         self._tasks = BackgroundTasks()
         self._refusal: Refusal | None = None
         self._announced_grants = NOT_ANNOUNCED  # State.grants at the last `_announce`
@@ -271,7 +272,10 @@ class Candidacy:
             return False
         source = max(ahead, key=lambda name: sum(ahead[name].values()))
         self._fetched_from.add(source)
-        await self.fetch(source, grant=self.member.state.grants, positions=own, txids=ahead[source], timeout=patience)
+        grants = self.member.state.grants
+        may_apply_more = await self.fetch(source, grant=grants, positions=own, txids=ahead[source], timeout=patience)
+        if may_apply_more:
+            self.inexact_start = grants + 1
         await self._announce()
         return True
 

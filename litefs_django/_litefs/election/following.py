@@ -11,6 +11,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.replication.unreplicated_saver import UnreplicatedSaver
+from litefs_django._litefs.synchronous.outcomes import OutcomeTracker
 from litefs_django._litefs.system.node_file import NodeFileLeaseWriter
 
 # Seconds for this node's LiteFS to return its positions, without which it cannot become the primary. It may be busy.
@@ -33,6 +34,7 @@ class Following:
         # A witness has no LiteFS.
         self.litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
         self.saver = UnreplicatedSaver(config.name, config.data_path, config.directory, self._nodes, self._set_history)
+        self.outcomes = OutcomeTracker(config.run_path, config.data_path, lambda: member.state)
 
     async def activate(self, wait_until_current: Callable[[], Awaitable[None]]) -> None:
         """Begin to follow the lease once the state is current: a new process first applies all past grants."""
@@ -42,6 +44,7 @@ class Following:
 
     def on_change(self) -> None:
         """Call this after each change of the replicated state."""
+        self.outcomes.on_change()
         if self._is_active:
             self.saver.on_change(self._member.state)
 
@@ -66,7 +69,7 @@ class Following:
             return False
         if node == self._member.name:
             return True
-        return self.saver.try_to_follow(lease.grant)
+        return self.saver.try_to_follow(lease.grant) and self.outcomes.has_compared(lease.grant)
 
     def is_incomplete(self) -> bool:
         """Return True if this node has not copied all databases yet. LiteFS reports a lag only after that. Blocks."""

@@ -34,10 +34,12 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.state import (
     Acquire,
     CommandResult,
+    ConfirmStart,
     HeldLease,
     Release,
     Renew,
     SetClusterId,
+    StartPositions,
     TakeOver,
     UpdateInSync,
 )
@@ -430,6 +432,12 @@ class LeaseService:
         update = UpdateInSync(session=lease.session, grant=lease.grant, in_sync=record)
         until = now() + ANSWER + self.member.commit_time
         return Outcome.of(await propose(self.member, update, until)) is Outcome.DONE
+
+    async def confirm_start(self, start: StartPositions) -> None:
+        """Try to tell all nodes that the standbys have this start, so that the last primary's commits can return."""
+        if start.grant != self.candidacy.inexact_start:
+            command = ConfirmStart(session=start.session, grant=start.grant)
+            await propose(self.member, command, now() + ANSWER + self.member.commit_time)
 
     def possible_records(self) -> list[InSync]:
         """Return the valid record of the in-sync nodes, and those that may still replace it: some are applied late."""

@@ -187,11 +187,19 @@ class _LeaseProcess:
         member = self._member
         lease = self._lease
         others = set(self._config.urls) - {member.name}
-        confirmations = Confirmations(member, others, file, is_strict=mode == "strict", records=lease.possible_records)
+        confirmations = Confirmations(
+            member,
+            others,
+            file,
+            is_strict=mode == "strict",
+            records=lease.possible_records,
+            candidates=others.intersection(self._config.candidates),
+        )
         standby = Standby(
             member,
             confirmations,
             update=lease.update_in_sync,
+            confirm_start=lease.confirm_start,
             read_positions=self._following.read_positions,
             lag=self._in_sync.lag,
         )
@@ -217,6 +225,7 @@ class _LeaseProcess:
             self._start(stack, self._member.run())
             self._start(stack, self._in_sync.run())
             self._start(stack, self._in_sync.keep_storing())
+            self._start(stack, self._following.outcomes.run())
             stack.callback(self._far_nodes.tunnel.lead_to, None)
             if self._standby is not None:
                 self._start(stack, self._standby.run())
@@ -270,6 +279,8 @@ class _LeaseProcess:
             self._events.set_primary(grant != 0)
         if self._standby is not None:
             self._standby.begin(grant)
+            if start := self._member.state.start_of(grant):
+                self._following.outcomes.begin(start)
 
     def _publish_role(self) -> None:
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)

@@ -30,5 +30,6 @@ class LeaseProcessConfig(ConfigFile):
     fixed_primary: str | None = None
     synchronous_mode: SynchronousMode = True
     priority: int = DEFAULT_PRIORITY
+    candidates: tuple[str, ...] = ()  # the nodes with data whose PRIORITY is above 0
     application: str | None = None  # this node's URL
     https_identity: Identity | None = None  # for requests to `application`

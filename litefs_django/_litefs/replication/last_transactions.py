@@ -102,10 +102,11 @@ async def fetch(
     positions: Positions,
     txids: Txids,
     timeout: float,
-) -> None:
+) -> bool:
     """Apply the transactions after `positions` that `node` has from this grant. It has announced `txids`.
 
     Call this only while LiteFS waits for the lease. Errors are logged: the failover is correct without this.
+    Return True if LiteFS has not answered, and so may still apply a transaction.
     """
     request = {"grant": grant, "positions": format_positions(positions), "txids": txids}
     # The download may take `timeout` seconds, and applying the files as long again.
@@ -121,6 +122,8 @@ async def fetch(
             logger.info("Fetched %d missing transaction(s) of %s from %s before taking over", count, database, node)
     except (OSError, EOFError, ValueError, TypeError, LiteFSApiError) as error:
         logger.warning("Cannot fetch missing transactions from %s: %r", node, error)
+        return isinstance(error, LiteFSApiError) and error.status is None
+    return False
 
 
 async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str, list[bytes]]:

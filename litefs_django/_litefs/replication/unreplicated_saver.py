@@ -92,8 +92,9 @@ class UnreplicatedSaver:
         return exists(self._incomplete)
 
     def last_followed(self) -> str:
-        """Return a name for the last grant that this node has followed; "" if it has written since. Blocks."""
-        return "" if exists(self._own_start) else self.followed_grant()
+        """Return a name for the last grant that this node has followed; "" if it may have more. Blocks."""
+        may_have_more = exists(self._own_start) or unreplicated.saved_databases(self._data_path)
+        return "" if may_have_more else self.followed_grant()
 
     def followed_grant(self) -> str:
         """Return a name for the last grant that LiteFS may have replicated from; "" if that is unknown. Blocks."""

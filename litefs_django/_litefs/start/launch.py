@@ -212,6 +212,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         fixed_primary=cluster.primary,
         synchronous_mode=settings.synchronous_mode,
         priority=0 if this.is_witness else this.priority,
+        candidates=tuple(node.name for node in cluster.data_nodes if node.priority > 0),
         application=this.url,
         https_identity=https_identity(settings),
     ).write(settings.run_path / LEASE_CONFIG)

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import NamedTuple
 
-from litefs_django._litefs.databases.positions import Position, Positions
+from litefs_django._litefs.databases.positions import Position, Positions, has_reached
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.synchronous.outcomes import grant_id
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 
 logger = logging.getLogger(__name__)
@@ -52,8 +53,9 @@ class Confirmations:
     member: LocalMember
     others: set[str]  # the other nodes with data
     file: ReceivedFileWriter
-    is_strict: bool  # refuse writes while there is no standby
+    is_strict: bool  # never save alone
     records: Callable[[], Sequence[InSync]]  # returns the valid record, then those that may still replace it
+    candidates: Collection[str] = ()  # those of `others` whose settings allow them to be the primary
 
     def __post_init__(self) -> None:
         self.silence = max(self.member.times.ttl, _MIN_SILENCE)  # seconds after which a report is too old
@@ -66,12 +68,13 @@ class Confirmations:
         self.grant = grant  # 0 while this node is not the primary
         self.reports: dict[str, Report] = {}  # by node
         self.confirmed: dict[str, Position] = {}  # by all standbys
-        self.is_refusing = False  # True while "strict" refuses writes
+        self.is_refusing = False  # True while there is no standby, and this node must not save alone
         self.proposed_version = 0  # of the last change of the standbys
         self._first_record = NO_RECORD  # the first one with the present standbys
         self.is_record_stored = False  # True once each majority has a disk with that one, or a newer one
         if grant:
-            self.file.begin(grant)
+            start = self.member.state.start_of(grant)
+            self.file.begin(grant, 0 if start is None else grant_id(start))
 
     def valid_record(self) -> InSync:
         return self.records()[0]
@@ -89,8 +92,15 @@ class Confirmations:
         """Return the `expected_nodes` that can be the next primary, as a standby must."""
         return [name for name in self.expected_nodes() if self.member.may_succeed(name)]
 
+    def insists_on_standby(self) -> bool:
+        """Return True if this node never saves alone: two other nodes could be its standby, so one may be down."""
+        peers = self.member.peers
+        # A node's LITEFS_YML can exclude it, too. Only its hello shows that.
+        willing = [name for name in self.candidates if name not in peers or peers[name].priority != 0]
+        return self.is_strict or sum(self.member.may_succeed(name) for name in willing) >= 2
+
     def needs_others(self) -> bool:
-        """Return True unless this node may acknowledge writes alone, apart from "strict"."""
+        """Return True unless this node may acknowledge writes alone, apart from `insists_on_standby`."""
         if self.required():
             return True
         # After an orderly stop, the record names only this node, although the others are about to follow it again.
@@ -98,7 +108,7 @@ class Confirmations:
 
     def publish_all(self) -> None:
         """Publish whether commits have to wait, and what has been received of each database."""
-        is_alone = not self.needs_others() and not self.is_strict
+        is_alone = not self.needs_others() and not self.insists_on_standby()
         self._check_storage()
         if is_alone and self.is_record_stored:
             self.file.set_state(State.ALONE)
@@ -107,6 +117,11 @@ class Confirmations:
         else:
             self.file.set_state(State.WAITING)
         self.publish({database for report in self.reports.values() for database in report.positions})
+
+    def has_confirmed(self, positions: Positions) -> bool:
+        """Return True if commits at these positions would be acknowledged."""
+        written = {database: position for database, position in positions.items() if position.txid}
+        return self.file.state is State.ALONE or has_reached(self.confirmed, written)
 
     def publish(self, databases: Collection[str]) -> None:
         """Let the commits of these databases return, up to the last TXID that all required nodes have received.

@@ -5,9 +5,11 @@ The file is in RUN_PATH. It has these words (system/shared_words.py):
     0  format      FORMAT
     1  grant       number of the grant that the other words belong to; 0 if commits need not wait
     2  state       a State
-    3  database    `name_digest` of a database, or 0
-    4  txid        other nodes have received its transactions up to this TXID
-    5, 6 ...       the same for the next database
+    3  grant id    `outcomes.grant_id` of that grant
+    4  refusing    time at which the state last became REFUSING (CLOCK_BOOTTIME, ns)
+    5  database    `name_digest` of a database, or 0
+    6  txid        other nodes have received its transactions up to this TXID
+    7, 8 ...       the same for the next database
     last           number of a grant that ends with all transactions received, or 0; written by the supervisor
 
 After the primary has lost the lease, the words remain until its next grant, because they are still true.
@@ -22,13 +24,13 @@ from enum import IntEnum
 from pathlib import Path
 
 from litefs_django._litefs.system.futex import Futexes
-from litefs_django._litefs.system.node_file import name_digest
+from litefs_django._litefs.system.node_file import boottime_ns, name_digest
 from litefs_django._litefs.system.shared_words import WORD_SIZE, map_words, private_words
 
 NAME = "received"
-FORMAT = 0x4C46_444A_0001_0052
+FORMAT = 0x4C46_444A_0002_0052
 
-_FORMAT, _GRANT, _STATE, _FIRST = range(4)
+_FORMAT, _GRANT, _STATE, _GRANT_ID, _REFUSING_SINCE, _FIRST = range(6)
 _COMPLETE = -1  # the last word
 _DATABASES = 1022  # more than a cluster of LiteFS can have
 _WORD_COUNT = _FIRST + 2 * _DATABASES + 1
@@ -39,7 +41,7 @@ class State(IntEnum):
 
     WAITING = 0  # other nodes have received it
     ALONE = 1  # none: only this node can be the primary
-    REFUSING = 2  # cannot be met: there is no other node, and SYNCHRONOUS_MODE is "strict"
+    REFUSING = 2  # cannot be met: there is no standby, and this node must not save alone
 
 
 # The words on a node without the file. They have no place for a database.
@@ -67,8 +69,9 @@ class ReceivedFileWriter:
     def create_again(self) -> None:
         """Replace a file that was removed. It keeps the grant, so that commits still wait."""
         grant = self.grant
+        grant_id = self._words[_GRANT_ID]
         self._map()
-        self.begin(grant)
+        self.begin(grant, grant_id)
         self._words[_FORMAT] = FORMAT
 
     def _map(self) -> None:
@@ -93,10 +96,11 @@ class ReceivedFileWriter:
     def state(self) -> State:
         return State(self._words[_STATE])
 
-    def begin(self, grant: int) -> None:
+    def begin(self, grant: int, grant_id: int = 0) -> None:
         """Forget what was received before this grant, in which TXIDs can be lower."""
         self._words[_STATE] = State.WAITING
         self._words[_COMPLETE] = 0
+        self._words[_GRANT_ID] = grant_id
         for at in range(_FIRST, len(self._words) - 1, 2):
             self._words[at + 1] = 0
         # Write the grant last, so that no reader sees it together with the TXIDs of the last one.
@@ -107,6 +111,8 @@ class ReceivedFileWriter:
         self._words[_COMPLETE] = self._words[_GRANT] if is_complete else 0
 
     def set_state(self, state: State) -> None:
+        if state is State.REFUSING and self.state is not state:
+            self._words[_REFUSING_SINCE] = boottime_ns()
         self._words[_STATE] = state
 
     def set_received(self, database: str, txid: int) -> None:
@@ -141,6 +147,14 @@ class ReceivedFile:
 
     def state(self) -> State:
         return State(self._words[_STATE])
+
+    def grant_id(self) -> int:
+        return self._words[_GRANT_ID]
+
+    def seconds_refusing(self) -> float | None:
+        """Return for how long the state has been REFUSING; None in any other state."""
+        words = self._words
+        return (boottime_ns() - words[_REFUSING_SINCE]) / 1e9 if words[_STATE] == State.REFUSING else None
 
     def has_received(self, database: str, txid: int) -> bool:
         """Return True if other nodes have received the database's transactions up to this TXID, or need not."""

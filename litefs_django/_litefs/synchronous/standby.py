@@ -18,8 +18,9 @@ from litefs_django._litefs.raft.links.connections import Message
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.layout import FAR, Layout, is_clearly_less
+from litefs_django._litefs.raft.rules.state import StartPositions
 from litefs_django._litefs.synchronous.confirmations import Confirmations, Report
-from litefs_django._litefs.system.async_tasks import wait_for_event
+from litefs_django._litefs.system.async_tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class Standby:
     member: LocalMember
     confirmations: Confirmations
     update: Callable[[InSync], Awaitable[bool]]  # proposes a record, and returns True once it is valid
+    confirm_start: Callable[[StartPositions], Awaitable[None]]  # proposes ConfirmStart
     read_positions: Callable[[], Positions | None]  # of this node; None if LiteFS does not answer
     lag: Callable[[str], float]  # returns how many seconds LiteFS on a node is behind
 
@@ -108,6 +110,7 @@ class Standby:
         self._better_node = _Stopwatch()  # a node is better than a standby
         self._reading_node = _Stopwatch()  # a further standby is needed, and only waits for its readers
         self._no_standby = _Stopwatch()
+        self._confirming = BackgroundTasks()  # the running call of `confirm_start`
 
     def begin(self, grant: int) -> None:
         """Begin a grant. Call this before LiteFS becomes the primary, and with 0 once the lease is lost."""
@@ -138,6 +141,7 @@ class Standby:
             positions = parse_positions(message["positions"])
             confirmations.reports[name] = Report(message["id"], positions, monotonic(), message["is_slow"])
             confirmations.publish(positions)
+            self._confirm_start_if_due()
         if self._is_waiting or known is None or known.id != message["id"]:
             self._changed.set()
 
@@ -153,6 +157,15 @@ class Standby:
                 await self._choose()
                 confirmations.publish_all()
                 self.member.tell(unawaited=self._find_unawaited(), awaited=self._awaited if confirmations.grant else ())
+                self._confirm_start_if_due()
+
+    def _confirm_start_if_due(self) -> None:
+        """Report once that the standbys have what this node had at the start of its grant (rule 9)."""
+        starts = self.member.state.starts
+        if not starts or starts[-1].is_confirmed or starts[-1].grant != self.confirmations.grant or self._confirming:
+            return
+        if self.confirmations.has_confirmed(parse_positions(starts[-1].positions)):
+            self._confirming.start(self.confirm_start(starts[-1]))
 
     def _find_unawaited(self) -> tuple[str, ...]:
         """Return the replicas that may confirm rarely. Far ones may not: asking them to hurry takes too long."""
@@ -219,25 +232,25 @@ class Standby:
         return len(names) < self.member.layout.standby_count and do_commits_wait and self._is_any_reading(names)
 
     async def _handle_missing_standby(self, candidates: Mapping[str, str], besides: Collection[str]) -> None:
-        """Continue alone, or refuse writes. If a node may soon become the standby, first give it LEASE_TTL.
+        """Continue alone, or hold new writes back. If a node may soon become the standby, first give it LEASE_TTL.
 
         The time does not count while such a node waits for its readers. They are canceled if they take long.
         """
         confirmations = self.confirmations
         records = confirmations.records()
         expected = confirmations.expected_nodes()
-        if confirmations.is_strict or confirmations.needs_others():
+        insists = confirmations.insists_on_standby()
+        if insists or confirmations.needs_others():
             self._awaited = tuple(expected)
         if self._is_any_reading(besides) and confirmations.needs_others():
             self._no_standby.reset()
         self._no_standby.start()
         if (candidates or expected) and not self._no_standby.has_run_for(self.member.times.ttl):
             return
-        if confirmations.is_strict:
-            if not confirmations.is_refusing:
-                logger.warning("No other node receives writes. Until one does, this node refuses them.")
-            confirmations.is_refusing = True
-        elif any(record.nodes != (self.member.name,) or not record.alone_since for record in records):
+        if insists and not confirmations.is_refusing:
+            logger.warning("No other node receives writes. Until one does, this node saves none.")
+        confirmations.is_refusing = insists
+        if not insists and any(record.nodes != (self.member.name,) or not record.alone_since for record in records):
             await self._replace_record({})
 
     def _update_ranking(self, record: InSync) -> dict[str, str]:

@@ -36,7 +36,7 @@ from litefs_django._litefs.errors import OTHER_SUPERVISOR
 from litefs_django._litefs.system.shared_words import map_words, private_words, write_words
 
 NAME = "node"
-FORMAT = 0x4C46_444A_000A_0000  # "LFDJ", version 10
+FORMAT = 0x4C46_444A_000B_0000  # "LFDJ", version 11
 HEARTBEAT = 0.25  # seconds between heartbeats
 LEASE_HEARTBEAT = 0.1  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing

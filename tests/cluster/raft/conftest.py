@@ -21,4 +21,5 @@ def server() -> str:
 
 @pytest.fixture
 def strict_pair(shared_cluster: MakeCluster, server: str) -> Cluster:
-    return shared_cluster(witnesses=1, server=server, LEASE_TTL=LONG_LEASE, SYNCHRONOUS_MODE="strict")
+    options = {"LEASE_TTL": LONG_LEASE, "SYNCHRONOUS_MODE": "strict", "FORWARDING_TIMEOUT": 3}
+    return shared_cluster(witnesses=1, server=server, **options)

@@ -52,6 +52,7 @@ def test_commits_and_hooks_wait_until_the_primary_is_alone(
 
 @pytest.mark.slow
 def test_strict(strict_pair: Cluster) -> None:
+    """FORWARDING_TIMEOUT limits the wait for a standby."""
     primary = strict_pair.primary
     with closing(open_connection(primary)) as connection:
         tags = Tag.objects.using(connection.alias)
@@ -66,7 +67,7 @@ def test_strict(strict_pair: Cluster) -> None:
                 write()
             with pytest.raises(OperationalError, match="Nothing was written"):
                 tags.create(name="refused")
-            primary.wait_for_line("this node refuses them")
+            primary.wait_for_line("this node saves none")
         primary.wait_for(primary.has_standby, "the standby is back")
         tags.create(name="acknowledged")
         assert primary.tags() == ["unknown", "acknowledged"]

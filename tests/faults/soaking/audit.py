@@ -29,14 +29,14 @@ def audit(ledgers: Ledgers) -> Iterator[str]:
     cluster = ledgers.cluster
     for database in sorted(ledgers.open):
         yield from _check_progress(ledgers, database)
-        contents = dict(at_once([partial(_export, ledgers, node, database) for node in cluster.nodes]))
+        contents = dict(at_once([partial(_export, ledgers, node, database) for node in cluster.data_nodes]))
         yield from find_different(contents)
         calls = [call for call in ledgers.calls if call.database == database]
         yield from find_lost(calls, next(iter(contents.values())))
     for database in set(TENANTS) - ledgers.open:
-        keeping = [node.name for node in cluster.nodes if node.database(database) in node.mount.iterdir()]
+        keeping = [node.name for node in cluster.data_nodes if node.database(database) in node.mount.iterdir()]
         # A deletion does not wait for the standby, so a failover may undo it on all nodes.
-        if 0 < len(keeping) < len(cluster.nodes):
+        if 0 < len(keeping) < len(cluster.data_nodes):
             yield f"partly deleted: only {keeping} have {database}"
 
 
@@ -46,7 +46,7 @@ def _check_progress(ledgers: Ledgers, database: str) -> Iterator[str]:
     writes = [ledgers.call(client, "transfer", database) for client in ledgers.clients(cluster.primary)]
     expected = writes[-1].version
     cluster.wait_equal(database)
-    clients = [client for node in cluster.nodes for client in ledgers.clients(node)]
+    clients = [client for node in cluster.data_nodes for client in ledgers.clients(node)]
     for read in at_once([partial(ledgers.call, client, "read", database) for client in clients]):
         if expected and read.version and read.version != expected:
             yield f"no progress: {read}, instead of {expected}"

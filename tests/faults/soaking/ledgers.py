@@ -38,9 +38,9 @@ class Ledgers:
         self._users: Counter[str] = Counter()
         self._changed = threading.Condition()
         self._workers: list[Worker] = []
-        self.servers = {node: Server(node) for node in cluster.nodes}
-        self.busy = {node: self._add_worker(node, "busy worker") for node in cluster.nodes}
-        self.idle = {node: self._add_worker(node, "idle worker") for node in cluster.nodes}
+        self.servers = {node: Server(node) for node in cluster.data_nodes}
+        self.busy = {node: self._add_worker(node, "busy worker") for node in cluster.data_nodes}
+        self.idle = {node: self._add_worker(node, "idle worker") for node in cluster.data_nodes}
         create_app(cluster.directory)
 
     def _add_worker(self, node: Node, kind: str) -> Worker:

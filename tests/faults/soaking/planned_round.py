@@ -135,9 +135,9 @@ class PlannedRound(Round):
     def _audit_files(self) -> Iterator[str]:
         self.cluster.wait_equal(DIRECTORIES)
         for owner in self.file_owners:
-            for node in self.cluster.nodes:
+            for node in self.cluster.data_nodes:
                 yield from owner.find_lost(node.media)
-            for node in self.cluster.nodes:
+            for node in self.cluster.data_nodes:
                 owner.visit([node], self.chance)
             yield from owner.judge(self._calm)
 
@@ -173,7 +173,7 @@ class PlannedRound(Round):
     def _read_pages(self) -> None:
         reading = self.plan.reading
         if reading is not None:
-            with self.reporting("no pages"), Readers(self.cluster.nodes, 3, reading.seconds, reading.kinds):
+            with self.reporting("no pages"), Readers(self.cluster.data_nodes, 3, reading.seconds, reading.kinds):
                 self.stopping.wait()
 
     def _write_with_late_pages(self) -> None:
@@ -181,7 +181,7 @@ class PlannedRound(Round):
         chance = random.Random(f"{self.name} late pages")
         pause = _FEW_WRITES if self.plan.has_few_writes else 0.02
         while not self.stopping.wait(pause):
-            replicas = [node for node in self.cluster.nodes if not node.node_file.has_valid_lease()]
+            replicas = [node for node in self.cluster.data_nodes if not node.node_file.has_valid_lease()]
             visitor = Visitor(self.new_visitor().name, service=self.service)  # `calm_after` would end the delay
             write = self.note(visitor.write(chance.choice(replicas), "commit-first", _LATE_PAGE))
             if write.outcome is not Outcome.ACKNOWLEDGED:
@@ -190,7 +190,7 @@ class PlannedRound(Round):
     @contextmanager
     def _disturbing_caches(self) -> Iterator[None]:
         with ExitStack() as stack:
-            for node in self.cluster.nodes if PAGE_CACHE in self.plan.conditions else ():
+            for node in self.cluster.data_nodes if PAGE_CACHE in self.plan.conditions else ():
                 arguments = map(str, [node.mount, node.data, self.chance.random()])
                 process = subprocess.Popen([sys.executable, "-m", "tests.faults.soaking.page_cache", *arguments])
                 stack.enter_context(process)
@@ -198,7 +198,7 @@ class PlannedRound(Round):
             yield
 
     def _disturb(self) -> None:
-        for node in self.cluster.nodes:
+        for node in self.cluster.data_nodes:
             self.in_thread(partial(self._use_ledgers, self.ledgers.servers[node]))
             self.in_thread(partial(self._use_ledgers, self.ledgers.busy[node]))
         for owner in self.file_owners:
@@ -235,7 +235,7 @@ class PlannedRound(Round):
         began = now()
         owner = FileOwner(f"{self.name}-killed")
         self.file_owners.append(owner)
-        for node in self.cluster.nodes:
+        for node in self.cluster.data_nodes:
             owner.visit([node], self.chance)
             (process,) = node.processes("directories")
             duration = owner.uses[-1].began - owner.uses[-2].began
@@ -260,7 +260,7 @@ class PlannedRound(Round):
         pause = 4 * _FEW_WRITES if self.plan.has_few_writes else 0.5
         with self.reporting("client failed"):
             while not self.stopping.wait(chance.uniform(0, pause)):
-                owner.visit(self.cluster.nodes, chance)
+                owner.visit(self.cluster.data_nodes, chance)
 
     def _choose_targets(self, copying: Node | None) -> list[Node]:
         replicas = self.cluster.others(self.primary)
@@ -278,7 +278,7 @@ class PlannedRound(Round):
         done_on = None
         while not self.stopping.wait(0.2):
             is_last = now() > self._recovered
-            node = next((node for node in self.cluster.nodes if node.node_file.has_valid_lease()), None)
+            node = next((node for node in self.cluster.data_nodes if node.node_file.has_valid_lease()), None)
             if node is not None and node is not done_on:
                 began = now()
                 announce = partial(self._announce, database)
@@ -379,7 +379,7 @@ class PlannedRound(Round):
         self._wait_for_replicas()
         if self.plan.switches_after:
             self._switch_over()
-        at_once([partial(self.wait_working, node) for node in self.cluster.nodes])
+        at_once([partial(self.wait_working, node) for node in self.cluster.data_nodes])
         self._calm = now()
         moments = [*self.disturbance.moments, *self._busy]
         self.disturbance = replace(self.disturbance, began=min(moments)[0], settled=self._calm, moments=moments)
@@ -391,7 +391,7 @@ class PlannedRound(Round):
 
         def lagging() -> list[str]:
             found = []
-            for node in self.cluster.nodes:
+            for node in self.cluster.data_nodes:
                 for database, goal in goals.items():
                     position = node.position(database)
                     if goal is None or position is None or position.txid < goal.txid:

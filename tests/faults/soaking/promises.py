@@ -53,7 +53,7 @@ def probe_writes(play: Round, interval: float, saved: list[float]) -> None:
                 saved.append(now())
                 play.stopping.wait(interval)
 
-    for node in play.cluster.nodes:
+    for node in play.cluster.data_nodes:
         play.in_thread(lambda node=node: write(node))  # type: ignore[misc]
 
 
@@ -69,8 +69,8 @@ def find_pauses(saved: Sequence[float], excused: Sequence[Span]) -> Iterator[tup
 
 
 def watch_for_lone_primary(play: Round, harmed: Collection[Node]) -> None:
-    """Run until the round stops. Report a primary that begins to write alone, although another node is not `harmed`."""
-    nodes = play.cluster.nodes
+    """Run until the round stops. Report a primary that writes alone, unless its only replica is `harmed`."""
+    nodes = play.cluster.data_nodes
     alone = {node for node in nodes if _is_alone(node)}
     while not play.stopping.wait(0.05):
         for node in nodes:
@@ -78,8 +78,9 @@ def watch_for_lone_primary(play: Round, harmed: Collection[Node]) -> None:
                 alone.discard(node)
             elif node not in alone:
                 alone.add(node)
-                if working := [other.name for other in play.cluster.others(node) if other not in harmed]:
-                    play.problems.append(f"alone: {node.name} at {now():.2f}, although {working} are up and connected")
+                replica, *further = play.cluster.others(node)
+                if further or replica not in harmed:
+                    play.problems.append(f"alone: {node.name} at {now():.2f}")
 
 
 def _is_alone(node: Node) -> bool:

@@ -14,7 +14,7 @@ from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
 # The wire version: of all messages between nodes. Nodes of different versions refuse each other.
-VERSION = 3
+VERSION = 4
 # `Hello.grants` of a node that has not announced its positions yet.
 NOT_ANNOUNCED = -1
 

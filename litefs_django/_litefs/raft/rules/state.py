@@ -44,11 +44,16 @@ class HeldLease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartPositions:
-    """Positions (TXID/checksum) of the new holder's databases when a grant began, by database name."""
+    """Positions (TXID/checksum) of the new holder's databases when a grant began, by database name.
+
+    `is_confirmed` is True once the holder's standbys have them. Each later primary then continues this history.
+    """
 
     grant: int
     node: str
     positions: dict[str, str]
+    session: str = ""
+    is_confirmed: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +68,7 @@ class State:
     cluster_id: str = ""
     grants: int = 0
     lease: HeldLease | None = None
-    starts: tuple[StartPositions, ...] = field(default=(), compare=False)
+    starts: tuple[StartPositions, ...] = ()
     in_sync: InSync = NO_RECORD
 
     @classmethod
@@ -71,6 +76,9 @@ class State:
         """Return the state that JSON contains. Raise ValueError, TypeError or LookupError."""
         required = {"lease": content["lease"] or None, "starts": content["starts"]}
         return from_json(cls, {**content, **required})
+
+    def start_of(self, grant: int) -> StartPositions | None:
+        return next((start for start in self.starts if start.grant == grant), None)
 
     def holds(self, session: str, grant: int) -> bool:
         """Return True if this grant of this session holds the lease."""
@@ -147,6 +155,14 @@ class UpdateInSync:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ConfirmStart:
+    """Set StartPositions.is_confirmed. Proposed by the primary, and still true after its grant has ended."""
+
+    session: str
+    grant: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SetClusterId:
     """Set LiteFS's cluster id. It cannot be changed afterwards."""
 
@@ -158,7 +174,7 @@ class Barrier:
     """Change nothing. Once it is applied, everything committed before its proposal is applied, too."""
 
 
-Command = Acquire | TakeOver | Renew | Release | Expire | UpdateInSync | SetClusterId | Barrier
+Command = Acquire | TakeOver | Renew | Release | Expire | UpdateInSync | ConfirmStart | SetClusterId | Barrier
 _COMMANDS: dict[str, type[Command]] = {kind.__name__: kind for kind in get_args(Command)}
 
 
@@ -209,11 +225,8 @@ def _is_typed(command: Command) -> bool:
 def apply(state: State, text: str | bytes) -> CommandResult:
     """Apply an encoded command. Never raises: PySyncObj would apply the command again forever."""
     match decode(text):
-        case Acquire() as command:
-            cluster_id = state.cluster_id or command.cluster_id
-            if state.lease is not None or command.after != state.grants or command.cluster_id != cluster_id:
-                return CommandResult(False, state)
-            return CommandResult(True, _granted(replace(state, cluster_id=cluster_id), command))
+        case Acquire() as command if _may_acquire(state, command):
+            return CommandResult(True, _granted(replace(state, cluster_id=command.cluster_id), command))
         case TakeOver() as command if state.holds(command.session, command.grant):
             return CommandResult(True, _granted(state, command))
         case Renew() as command if state.lease and state.holds(command.session, command.grant):
@@ -224,6 +237,8 @@ def apply(state: State, text: str | bytes) -> CommandResult:
             return CommandResult(True, _freed(state, NO_RECORD))
         case UpdateInSync() as command if _may_update(state, command):
             return CommandResult(True, replace(state, in_sync=command.in_sync))
+        case ConfirmStart() as command:
+            return CommandResult(True, replace(state, starts=tuple(_confirmed(it, command) for it in state.starts)))
         case SetClusterId() as command if command.cluster_id:
             new = replace(state, cluster_id=state.cluster_id or command.cluster_id)
             return CommandResult(new.cluster_id == command.cluster_id, new)
@@ -231,6 +246,10 @@ def apply(state: State, text: str | bytes) -> CommandResult:
             return CommandResult(True, state)
         case _:
             return CommandResult(False, state)
+
+
+def _may_acquire(state: State, command: Acquire) -> bool:
+    return state.lease is None and command.after == state.grants and state.cluster_id in ("", command.cluster_id)
 
 
 def _may_expire(state: State, command: Expire) -> bool:
@@ -243,6 +262,11 @@ def _may_update(state: State, command: UpdateInSync) -> bool:
     return command.in_sync.version > state.in_sync.version and state.holds(command.session, command.grant)
 
 
+def _confirmed(start: StartPositions, command: ConfirmStart) -> StartPositions:
+    is_meant = (start.session, start.grant) == (command.session, command.grant)
+    return replace(start, is_confirmed=True) if is_meant else start
+
+
 def _freed(state: State, in_sync: InSync) -> State:
     return replace(state, lease=None, in_sync=newest(in_sync, state.in_sync))
 
@@ -250,7 +274,7 @@ def _freed(state: State, in_sync: InSync) -> State:
 def _granted(state: State, command: Acquire | TakeOver) -> State:
     grant = state.grants + 1
     lease = HeldLease(session=command.session, node=command.node, value=command.value, ttl=command.ttl, grant=grant)
-    start = StartPositions(grant=grant, node=command.node, positions=command.positions)
+    start = StartPositions(grant=grant, node=command.node, positions=command.positions, session=command.session)
     starts = (*state.starts, start)[-MAX_STARTS:]
     in_sync = newest(state.in_sync, command.in_sync).granted(command.node)
     return replace(state, grants=grant, lease=lease, starts=starts, in_sync=in_sync)

@@ -43,12 +43,16 @@ class WriteRejected(LiteFSUnavailable):
     """A program without the writer lock died in its commit while this write waited for it. Nothing was written."""
 
 
+class CommitLost(LiteFSUnavailable):
+    """This node has failed during the commit, and the cluster continues without it. Nothing was written."""
+
+
 class DiskFull(sqlite3.OperationalError):
     """LiteFS has no room left on this node. Nothing was written."""
 
 
 class StandbyMissing(sqlite3.OperationalError):
-    """SYNCHRONOUS_MODE is "strict", and no other node would have this write. Nothing was written."""
+    """No other node would have this write, and this node must not save alone. Nothing was written."""
 
 
 class GuardedErrorWrapper(DatabaseErrorWrapper):

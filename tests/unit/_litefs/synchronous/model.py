@@ -5,6 +5,9 @@ changes the standbys, stores the record on each disk, ends processes and machine
 old image of a disk, and cuts the primary off. It lets each node win the lease that InSync.allows, also with
 transactions that it fetches from another one. And at any moment, each majority must be able to continue after a power
 cut, unless the last primary has lacked standbys. Option --mistake breaks one rule, which the search must notice.
+
+With --outcomes, former primaries also decide the fate of their last commits. A saved one then counts as acknowledged,
+and no primary may have a lost one. With --no-alone, a primary never drops its last standby.
 """
 
 from __future__ import annotations
@@ -20,8 +23,10 @@ from typing import NamedTuple
 from litefs_django._litefs.databases.positions import has_reached
 from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import Layout
+from litefs_django._litefs.raft.rules.state import StartPositions
 from litefs_django._litefs.synchronous.confirmations import required_nodes
-from tests.unit._litefs.raft.in_sync_model import History, explore, history_of, parsed, positions
+from litefs_django._litefs.synchronous.outcomes import Outcome
+from tests.unit._litefs.raft.in_sync_model import DATABASE, History, explore, history_of, parsed, positions
 
 NAMES = "abcde"
 MISTAKES = (
@@ -40,6 +45,7 @@ MISTAKES = (
     "stops without its standbys",
 )
 MISTAKES_OF_FIVE = ("insists on a replaced history", "one standby", "the first confirmation counts")
+MISTAKES_OF_OUTCOMES = ("any start decides", "compares after following", "fetches from any node")
 
 _MAX_STEPS = 150
 
@@ -55,6 +61,8 @@ class Limits(NamedTuple):
     is_new: bool = False  # True begins without a primary, and False with one that has its standbys
     nodes: int = 3
     witnesses: int = 0
+    outcomes: bool = False  # True lets the commits of a former primary wait for their outcome
+    alone: bool = True  # False keeps a primary from continuing alone
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -119,7 +127,7 @@ class Node(NamedTuple):
     one. It confirms nothing until LiteFS has applied what it lacked when it connected (`lacked`, then None).
 
     The spool has only what follows the first `spool_start` transactions. It `is_outdated` from a new connection until
-    the next confirmation.
+    the next confirmation. `shares` is the last grant whose primary has all that the node has; 0 without outcomes.
     """
 
     applied: History = ()
@@ -132,6 +140,7 @@ class Node(NamedTuple):
     follows: int = 0
     spool_start: int = 0
     is_outdated: bool = False
+    shares: int = 0
 
     def restarted(self) -> Node:
         return self._replace(follows=0, arrived=self.applied, lacked=(), has_data=True)
@@ -164,6 +173,24 @@ class Primary(NamedTuple):
     stopped: Record | None = None
 
 
+class Start(NamedTuple):
+    """StartPositions, but hashable."""
+
+    grant: int
+    history: History
+    is_confirmed: bool = False
+
+
+class Waiting(NamedTuple):
+    """The commits of one grant on a node whose processes live, each with its TXID, and Outcome so far."""
+
+    name: str
+    grant: int
+    compared: int
+    commits: tuple[tuple[int, int], ...] = ()
+    kept: int | None = None
+
+
 class Cluster(NamedTuple):
     """One state. `primary` holds the lease, `old` has lost it and does not know that.
 
@@ -182,6 +209,9 @@ class Cluster(NamedTuple):
     term: int = 0
     image: tuple[str, Node] | None = None
     is_restored: bool = False
+    starts: tuple[Start, ...] = ()
+    waiting: tuple[Waiting, ...] = ()
+    lost: frozenset[int] = frozenset()  # their commits have raised "Nothing was written"
 
     def node(self, name: str) -> Node:
         return self.nodes[NAMES.index(name)]
@@ -201,6 +231,8 @@ def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator
         yield from _work(cluster, "old", cluster.old, limits, mistake)
     for name in limits.data_nodes:
         yield from _apply(cluster, name)
+        if (decided := _decide(cluster, name, mistake)) != cluster:
+            yield decided
     if cluster.grants == limits.grants:
         # No election follows, so only a former primary can still break a promise.
         return
@@ -210,7 +242,7 @@ def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator
     if limits.images and not cluster.is_restored:
         yield from _use_image(cluster, limits)
     if cluster.primary is not None:
-        yield from _follow(cluster, cluster.primary, limits)
+        yield from _follow(cluster, cluster.primary, limits, mistake)
         yield from _change_standby(cluster, cluster.primary, limits, mistake)
         yield from _lose_lease(cluster, cluster.primary, mistake)
     else:
@@ -225,7 +257,11 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
     if cluster.transactions < limits.transactions and primary.stopped is None:
         new = (*own, cluster.transactions)
         after = cluster.changed(primary.name, applied=new, arrived=new)
-        yield after._replace(transactions=cluster.transactions + 1)
+        commit = cluster.transactions, len(new)
+        waiting = [
+            it._replace(commits=(*it.commits, commit)) if it.grant == primary.grant else it for it in after.waiting
+        ]
+        yield after._replace(transactions=cluster.transactions + 1, waiting=tuple(waiting))
     for name in limits.data_nodes:
         node = cluster.node(name)
         if node.follows == primary.grant and node.arrived != own:
@@ -258,6 +294,38 @@ def _acknowledge(cluster: Cluster, primary: Primary, limits: Limits, mistake: st
         common = choose((reports_by_id[each] for each in required), key=len, default=own)
         if new_acknowledged := set(own[: len(common)]) - cluster.acknowledged:
             yield cluster._replace(acknowledged=cluster.acknowledged | new_acknowledged)
+        for index, start in enumerate(cluster.starts):
+            if start.grant == primary.grant and not start.is_confirmed and len(common) >= len(start.history):
+                starts = (*cluster.starts[:index], start._replace(is_confirmed=True), *cluster.starts[index + 1 :])
+                yield cluster._replace(starts=starts)
+
+
+def _decide(cluster: Cluster, name: str, mistake: str) -> Cluster:
+    """Let a node compare the starts with its files, and end the commits whose outcome is settled."""
+    own = cluster.node(name).applied
+    starts = [
+        StartPositions(
+            grant=it.grant,
+            node="",
+            positions=positions(it.history) or {DATABASE: f"{0:016x}/{0:016x}"},
+            is_confirmed=it.is_confirmed or mistake == "any start decides",
+        )
+        for it in cluster.starts
+    ]
+    waiting = [each for each in cluster.waiting if each.name != name]
+    for each in (each for each in cluster.waiting if each.name == name):
+        before = Outcome(compared=each.compared, kept=None if each.kept is None else {DATABASE: each.kept})
+        after = before.after(starts, lambda _, at: not at.txid or parsed(own[: at.txid]).get(DATABASE) == at)
+        if after.is_settled:
+            verdicts = {number: after.is_saved(DATABASE, txid) for number, txid in each.commits}
+            cluster = cluster._replace(
+                acknowledged=cluster.acknowledged | {number for number, it in verdicts.items() if it},
+                lost=cluster.lost | {number for number, it in verdicts.items() if it is False},
+            )
+        else:
+            kept = None if after.kept is None else after.kept.get(DATABASE, 0)
+            waiting.append(each._replace(compared=after.compared, kept=kept))
+    return cluster._replace(waiting=tuple(sorted(waiting, key=lambda each: each.grant)))
 
 
 def _has_applied(node: Node, lacked: History, mistake: str) -> bool:
@@ -279,7 +347,7 @@ def _apply(cluster: Cluster, name: str) -> Iterator[Cluster]:
     """LiteFS reads what has arrived."""
     node = cluster.node(name)
     if node.has_data and node.applied != node.arrived and not _leads(cluster, name):
-        yield cluster.changed(name, applied=node.arrived)
+        yield cluster.changed(name, applied=node.arrived, shares=node.follows or node.shares if node.shares else 0)
 
 
 def _store_record(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
@@ -317,7 +385,7 @@ def _leads(cluster: Cluster, name: str) -> bool:
     return any(primary is not None and primary.name == name for primary in (cluster.primary, cluster.old))
 
 
-def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Cluster]:
+def _follow(cluster: Cluster, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
     """LiteFS connects to the primary, after it has read everything from the last connection that can still arrive."""
     own = cluster.node(primary.name).applied
     for name in limits.data_nodes:
@@ -328,8 +396,10 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
             continue
         # A node with another history gets a snapshot.
         arrived = node.applied if is_prefix(node.applied, own) else own
-        follower = cluster.changed(
-            name, follows=primary.grant, arrived=arrived, has_data=True, lacked=own, is_outdated=True
+        shares = primary.grant if limits.outcomes and arrived == node.applied else node.shares
+        follower = cluster if mistake == "compares after following" else _decide(cluster, name, mistake)
+        follower = follower.changed(
+            name, follows=primary.grant, arrived=arrived, has_data=True, lacked=own, is_outdated=True, shares=shares
         )
         old = cluster.old
         yield follower._replace(old=None if old is not None and old.name == name else old)
@@ -347,7 +417,7 @@ def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake:
         for count in range(_standby_count(limits, mistake)):
             for standbys in combinations(able, count + 1):
                 yield cluster._replace(primary=primary._replace(entering=standbys, target=target))
-        if valid.nodes != (primary.name,):
+        if limits.alone and valid.nodes != (primary.name,):
             new = following._replace(nodes=(primary.name,), receivers=(), is_full=False)
             yield changing._replace(primary=primary._replace(records=(valid, new)))
         is_everywhere = all(cluster.node(name).applied == own for name in valid.nodes)
@@ -413,10 +483,22 @@ def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: s
             record = valid.changed_to(proposed.in_term(term).granted(name))
             primary = Primary(name=name, grant=grant, records=(record,), since=record.version)
             old = cluster.old if cluster.old is not None and cluster.old.name != name else None
-            ahead = {own, *(it.applied for it in up if is_prefix(own, it.applied))}
+            sources = [
+                it for it in up if it.shares in (cluster.grants, node.shares) or mistake == "fetches from any node"
+            ]
+            ahead = {own, *(it.applied for it in sources if is_prefix(own, it.applied))}
             for history in sorted(ahead):
                 winner = cluster.changed(name, follows=0, applied=history, arrived=history, has_data=True)
-                yield winner._replace(primary=primary, record=record, old=old, grants=grant)
+                winner = winner._replace(primary=primary, record=record, old=old, grants=grant)
+                yield _begin_grant(winner, name) if limits.outcomes else winner
+
+
+def _begin_grant(cluster: Cluster, name: str) -> Cluster:
+    grant = cluster.grants
+    return cluster.changed(name, shares=grant)._replace(
+        starts=(*cluster.starts, Start(grant, cluster.node(name).applied)),
+        waiting=(*cluster.waiting, Waiting(name, grant, compared=grant)),
+    )
 
 
 def _before_election(node: Node, mistake: str) -> History:
@@ -441,13 +523,16 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
     failed = cluster._replace(failures=cluster.failures + 1)
     # All machines lose power.
     stopped = tuple(node.restarted() for node in cluster.nodes)
-    yield failed._replace(nodes=stopped, record=Record(), primary=None, old=None, term=cluster.term + 1)
+    yield failed._replace(
+        nodes=stopped, record=Record(), primary=None, old=None, term=cluster.term + 1, starts=(), waiting=()
+    )
     for name in limits.data_nodes:
         node = cluster.node(name)
         # One machine, or all its processes.
         yield failed.changed(name, **node.restarted()._asdict())._replace(
             primary=None if cluster.primary is not None and cluster.primary.name == name else cluster.primary,
             old=None if cluster.old is not None and cluster.old.name == name else cluster.old,
+            waiting=tuple(each for each in cluster.waiting if each.name != name),
         )
         if node.arrived != node.applied and not _leads(cluster, name):
             # Only LiteFS.
@@ -456,15 +541,20 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
 
 def first_state(limits: Limits, mistake: str) -> Cluster:
     if limits.is_new:
-        return Cluster(nodes=(Node(),) * limits.nodes)
+        return Cluster(nodes=(Node(shares=-limits.outcomes),) * limits.nodes)
     name, *standbys = list(NAMES[: 1 + _standby_count(limits, mistake)])
     record = Record(version=1, nodes=(name, *standbys), receivers=tuple((each, 0) for each in standbys))
     record = record._replace(is_full=True)
     primary = Primary(name=name, grant=1, records=(record,), since=1, reports=tuple((each, 0, ()) for each in standbys))
-    cluster = Cluster(nodes=(Node(stored=record),) * limits.nodes, record=record, primary=primary, grants=1)
+    cluster = Cluster(
+        nodes=(Node(stored=record, shares=int(limits.outcomes)),) * limits.nodes,
+        record=record,
+        primary=primary,
+        grants=1,
+    )
     for each in standbys:
         cluster = cluster.changed(each, follows=1, lacked=None)
-    return cluster
+    return _begin_grant(cluster, name) if limits.outcomes else cluster
 
 
 def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
@@ -472,7 +562,7 @@ def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
     return explore(
         first_state(limits, mistake),
         lambda it: following_states(it, limits, mistake),
-        lambda it: _lacks_acknowledged(it) or has_no_successor(it, limits, mistake),
+        lambda it: _contradicts_a_commit(it) or has_no_successor(it, limits, mistake),
     )
 
 
@@ -485,7 +575,7 @@ def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list
             # With equal chances, nodes would fail before anything has happened.
             weights = [_chance(way[-1], each) for each in following]
             way += chance.choices(following, weights)
-            if _lacks_acknowledged(way[-1]) or has_no_successor(way[-1], limits, mistake):
+            if _contradicts_a_commit(way[-1]) or has_no_successor(way[-1], limits, mistake):
                 return states + len(way), way
         states += len(way)
     return states, []
@@ -493,11 +583,16 @@ def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list
 
 def _chance(before: Cluster, after: Cluster) -> float:
     is_failure = after.failures > before.failures or (before.primary is not None and after.primary is None)
-    return 0.05 if is_failure else 10.0 if after.acknowledged > before.acknowledged else 1.0
+    has_answered = after.acknowledged > before.acknowledged or after.lost > before.lost
+    return 0.05 if is_failure else 10.0 if has_answered else 1.0
 
 
-def _lacks_acknowledged(cluster: Cluster) -> bool:
-    return cluster.primary is not None and not cluster.acknowledged <= set(cluster.node(cluster.primary.name).applied)
+def _contradicts_a_commit(cluster: Cluster) -> bool:
+    """Return True if the primary lacks an acknowledged transaction, or has a lost one."""
+    if cluster.primary is None:
+        return False
+    own = set(cluster.node(cluster.primary.name).applied)
+    return not cluster.acknowledged <= own or not cluster.lost.isdisjoint(own)
 
 
 def has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
@@ -521,7 +616,9 @@ def _main() -> int:
     parser.add_argument("--new", dest="is_new", action="store_true", help="begin before the first primary")
     parser.add_argument("--nodes", type=int, choices=range(3, len(NAMES) + 1), default=3)
     parser.add_argument("--witnesses", type=int, default=0, help="so many of the nodes have no data")
-    parser.add_argument("--mistake", choices=MISTAKES + MISTAKES_OF_FIVE, default="")
+    parser.add_argument("--outcomes", action="store_true", help="let former primaries decide their last commits")
+    parser.add_argument("--alone", action=argparse.BooleanOptionalAction, default=True, help="let a primary save alone")
+    parser.add_argument("--mistake", choices=MISTAKES + MISTAKES_OF_FIVE + MISTAKES_OF_OUTCOMES, default="")
     parser.add_argument("--walks", type=int, default=0, help="so many random orders of events, in place of all")
     parser.add_argument("--seed", type=int, default=0)
     options = vars(parser.parse_args())

@@ -91,6 +91,23 @@ def test_the_second_standby_continues_with_a_replaced_history(applied: History, 
     assert not has_no_successor(way[-1], limits, "")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("walks", [40, exhaustive(1000)])
+@pytest.mark.parametrize(
+    "limits",
+    [THREE._replace(alone=False), THREE._replace(witnesses=1), exhaustive(THREE._replace(nodes=5, alone=False))],
+)
+def test_no_primary_contradicts_a_settled_outcome(limits: Limits, walks: int) -> None:
+    count, way = walk(limits._replace(outcomes=True), "", walks=walks, seed=1)
+    assert not way
+    assert count > 20 * walks
+
+
+@pytest.mark.exhaustive
+def test_only_a_confirmed_start_decides() -> None:
+    assert walk(THREE._replace(outcomes=True), "any start decides", walks=5000, seed=1)[1]
+
+
 FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
 
 

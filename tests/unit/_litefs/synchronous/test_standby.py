@@ -16,6 +16,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.state import StartPositions
 from litefs_django._litefs.synchronous import confirmations, standby
 from litefs_django._litefs.synchronous.confirmations import Confirmations
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter, State
@@ -45,6 +46,7 @@ class Primary:
         is_strict: bool = False,
         names: Sequence[str] = NAMES,
         fixed_primary: str | None = None,
+        candidates: Sequence[str] = (),
     ) -> None:
         self.names = tuple(names)
         self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft", fixed_primary=fixed_primary)
@@ -54,14 +56,16 @@ class Primary:
         self.applies_after_read = False  # as a step in a thread can
         self.txid = 5
         self.stored_version = math.inf  # of the record on a majority of the disks
+        self.confirmed_starts: list[int] = []
         self.lags: dict[str, float] = {}
         writer = ReceivedFileWriter(directory)
         self.file = ReceivedFile(directory)
         self.member.reports.is_stored = lambda version: version <= self.stored_version  # type: ignore[method-assign]
         self.standby = Standby(
             self.member,
-            Confirmations(self.member, set(names[1:]), writer, is_strict=is_strict, records=self._records),
+            Confirmations(self.member, set(names[1:]), writer, is_strict, self._records, candidates),
             update=self._update,
+            confirm_start=self._confirm_start,
             read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
             lag=lambda name: self.lags.get(name, 0.0),
         )
@@ -80,6 +84,9 @@ class Primary:
             return False
         self.record = record
         return True
+
+    async def _confirm_start(self, start: StartPositions) -> None:
+        self.confirmed_starts.append(start.grant)
 
     def connect(self, *names: str) -> None:
         """Connect exactly these nodes."""
@@ -251,6 +258,49 @@ async def test_strict(tmp_path: Path) -> None:
         web1.confirm("web2", 5, id="y")
         await web1.wait(lambda: web1.record.receivers == {"web2": "y"})
         await web1.wait(lambda: web1.file.state() is State.WAITING)
+
+
+@pytest.mark.parametrize("fixed_primary", [None, "web1"])
+async def test_it_never_saves_alone_beside_two_replicas(tmp_path: Path, fixed_primary: str | None) -> None:
+    async with primary(tmp_path, candidates=NAMES[1:], fixed_primary=fixed_primary) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.connect("web3")
+        await web1.wait(lambda: web1.file.state() is not State.WAITING)
+        assert web1.file.seconds_refusing() is not None
+        assert web1.record.nodes == ("web1", "web2"), "web2 may still take over"
+        assert not web1.file.has_received("db", 6)
+        web1.txid = 6
+        web1.confirm("web3", 6)
+        await web1.wait(lambda: web1.file.has_received("db", 6) and web1.file.seconds_refusing() is None)
+
+
+@pytest.mark.parametrize("excluded_by", ["settings", "its hello"])
+async def test_it_saves_alone_if_only_one_node_could_be_its_standby(tmp_path: Path, excluded_by: str) -> None:
+    async with primary(tmp_path, ["web3"], candidates=["web2"] if excluded_by == "settings" else NAMES[1:]) as web1:
+        web1.member.peers["web3"] = replace(web1.member.peers["web3"], priority=0)
+        await web1.wait(lambda: web1.file.state() is State.ALONE)
+
+
+async def test_a_record_of_a_lone_primary_no_longer_counts(tmp_path: Path) -> None:
+    async with primary(tmp_path, ["web2"], candidates=NAMES[1:]) as web1:
+        web1.record = InSync(version=3, nodes=("web1",), alone_since=1.0)
+        await web1.wait(lambda: web1.file.state() is State.REFUSING)
+        assert not web1.file.has_received("db", 5)
+
+
+async def test_the_start_is_confirmed_once_the_standby_has_it(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        positions = {"db": str(Position(5, "a" * 16)), "empty": str(Position(0, "0" * 16))}
+        start = StartPositions(grant=1, node="web1", positions=positions)
+        web1.member._raft.state = replace(web1.member.state, starts=(start,))
+        web1.record = InSync(version=3, nodes=("web1", "web2"), receivers={"web2": "x"})
+        web1.confirm("web2", 4)
+        web1.confirm("web3", 5)
+        await asyncio.sleep(TTL / 2)
+        assert not web1.confirmed_starts
+        web1.confirm("web2", 5)
+        await web1.wait(lambda: web1.confirmed_starts[:1] == [1])
 
 
 async def test_a_node_that_has_lost_data_does_not_count(tmp_path: Path) -> None:

@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from litefs_django import metrics
-from litefs_django._litefs.databases.transaction_files import follow_files, has_file
+from litefs_django._litefs.databases.transaction_files import follow_files, has_file, is_end_of_wal
 from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.synchronous.received_file import ReceivedFile
 from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.error_handling import CommitLost, LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
-from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
-from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
+from litefs_django.db.backends.sqlite3.writing import outcome_wait, standby_wait, txids
+from litefs_django.db.backends.sqlite3.writing.failures import as_lost, as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
+from litefs_django.db.log import logger
+from litefs_django.exceptions import CommitOutcomeUnknown
 
 T = TypeVar("T")
 
@@ -33,31 +37,73 @@ Requests = Sequence[current_request.RequestState | None]
 
 
 class Commit(NamedTuple):
-    """A commit that LiteFS has. `grant` and `txid` are 0 without SYNCHRONOUS_MODE."""
+    """A commit that SQLite has acknowledged. `grant` and `txid` are 0 without SYNCHRONOUS_MODE.
+
+    With a `doubt`, LiteFS has not confirmed it. `txid` is then the one after the last known transaction, and another
+    program may have used it unless it `is_own_txid`.
+    """
 
     role: RoleTracker
     grant: int
     txid: int
     began: float
+    grant_id: int = 0
+    doubt: str = ""
+    is_own_txid: bool = True
 
     def wait_for_standby(self) -> None:
         """Return once each node that could be the next primary has received it (_litefs/synchronous/).
 
-        Raise CommitOutcomeUnknown if this node loses its role before that.
+        Raise CommitLost once the cluster has given it up, and CommitOutcomeUnknown if neither happens in time.
         """
         file = self.role.database_file
         if self.txid:
-            try:
-                standby_wait.wait_for_commit(file, self.role.received_file, self.grant, self.txid)
-            except standby_wait.NotOnStandby as error:
-                raise as_unknown_outcome(file.alias, str(error)) from None
-            except LiteFSUnavailable:
-                raise as_unknown_outcome(file.alias, "the state of the standby is unreadable") from None
+            if why := self.doubt or self._wait_for_confirmation():
+                self._wait_for_outcome(why)
             if request := current_request.get():
                 # The standby now also has all that the request has read before this commit.
                 request.reads.pop(file.alias, None)
                 request.commits[file.alias] = self
         metrics.observe_duration(metrics.commit_duration, self.began, file.alias)
+
+    def _wait_for_confirmation(self) -> str:
+        """Return "" once the standby has confirmed this commit, or else the failure that keeps it from doing so."""
+        try:
+            standby_wait.wait_for_commit(self.role.database_file, self.role.received_file, self.grant, self.txid)
+        except standby_wait.NotOnStandby as error:
+            return str(error)
+        except LiteFSUnavailable:
+            return "the state of the standby is unreadable"
+        return ""
+
+    def _wait_for_outcome(self, why: str) -> None:
+        file = self.role.database_file
+        logger.warning("A commit to %s waits for its outcome: %s.", file.path.name, why)
+        outcome = outcome_wait.OutcomeWait(file, self.grant_id, self.txid)
+        try:
+            while (is_saved := outcome.is_saved()) is None:
+                if self._is_confirmed_late():
+                    return
+                time.sleep(outcome_wait.PAUSE)
+        except outcome_wait.Undecided as error:
+            raise as_unknown_outcome(file.alias, f"{why}, and {error}") from None
+        if not is_saved:
+            current_request.record_lost_commit()
+            raise as_lost(file.alias, why)
+        if not self.is_own_txid:
+            raise as_unknown_outcome(file.alias, why)
+
+    def _is_confirmed_late(self) -> bool:
+        """Return True if the grant has continued after all, and a standby has the commit."""
+        if self.doubt:
+            return False
+        try:
+            received = self.role.received_file
+        except LiteFSUnavailable:
+            return False
+        # In a later grant, the TXID can belong to another transaction.
+        is_received = received.has_received(self.role.database_file.path.name, self.txid)
+        return is_received and (received.grant(), received.grant_id()) == (self.grant, self.grant_id)
 
     def find_newest_txid(self) -> int | None:
         """Return this TXID, or that of the commits since; None if LiteFS has to be asked. This proves no commit."""
@@ -87,8 +133,10 @@ class Confirmation:
         self._role = role
         self._wal_index = wal_index
         self._alias = role.database_file.alias
-        # The grant in which the current commit began.
+        # The grant in which the current commit began, and the file that names it.
+        self._received = ReceivedFile(None)
         self._grant = 0
+        self._grant_id = 0
         # The counts before the current commit. None without WAL mode.
         self._before: _Counts | None = None
         # The requests whose writes SQLite may have committed, until they have recorded that.
@@ -100,10 +148,14 @@ class Confirmation:
 
     def prepare(self, requests: Requests) -> None:
         """Note the state that `confirm` compares with. Raise an error if the commit could not be confirmed."""
-        self._grant = self._role.received_file.grant()
+        self._received = self._role.received_file
+        self._grant = self._received.grant()
+        self._grant_id = self._received.grant_id()
         # The wait for this commit covers the last row's only if both are in the same grant.
         if self._last_row and self._last_row.txid and self._last_row.grant != self._grant:
             raise as_unknown_outcome(self._alias, standby_wait.ROLE_LOST)
+        if self._last_row and self._last_row.doubt:
+            raise as_unknown_outcome(self._alias, self._last_row.doubt)
         if self._role.writes_file.has_ignored_commit(self._role.generation):
             # The supervisor reads only the count of failures.
             self._role.writes_file.record_failure(self._role.generation)
@@ -126,8 +178,8 @@ class Confirmation:
         """Call this if SQLite has not committed after `prepare`."""
         self._requests = ()
 
-    def confirm(self, began: float, *, has_changed_rows: bool) -> None:
-        """Raise CommitOutcomeUnknown unless LiteFS has the commit, and is still the primary.
+    def confirm(self, began: float, *, has_changed_rows: bool, was_in_transaction: bool = False) -> None:
+        """Check that LiteFS has the commit, and is still the primary. Set `pending`, or raise CommitOutcomeUnknown.
 
         LiteFS commits when SQLite unlocks the database, and SQLite ignores an error there. Of 2,997 commits that SQLite
         acknowledged while LiteFS was killed 4 were lost; of those that this check confirmed, none.
@@ -142,16 +194,48 @@ class Confirmation:
             role.writes_file.record_failure(generation)
         if current is not Role.PRIMARY:
             what = "this node lost the primary role" if current is Role.REPLICA else "LiteFS stopped"
-            raise as_unknown_outcome(self._alias, f"SQLite acknowledged it, but {what} at that moment")
+            self._set_doubt(f"SQLite acknowledged it, but {what} at that moment", began, was_in_transaction)
+            return
         try:
             txid = self._find_txid() if self._grant or self._before else 0
         except (MountError, OSError) as error:
-            raise as_unknown_outcome(self._alias, f"SQLite acknowledged it, but then: {error}") from error
+            self._set_doubt(f"SQLite acknowledged it, but then: {str(error).rstrip('.')}", began, was_in_transaction)
+            return
+        if self._grant and not self._is_in_same_grant():
+            raise as_unknown_outcome(self._alias, "this node lost the primary role during it, and got it back")
         if txid is None:
             raise as_unknown_outcome(self._alias, "SQLite acknowledged it, but LiteFS has not recorded it")
         role.writes_file.record_transaction(has_changed_rows=has_changed_rows)
-        self.pending = Commit(role, self._grant, txid if self._grant else 0, began)
+        self.pending = Commit(role, self._grant, txid if self._grant else 0, began, self._grant_id)
         metrics.observe(metrics.group_size, len(self._requests), self._alias)
+
+    def _set_doubt(self, why: str, began: float, was_in_transaction: bool) -> None:
+        """Leave the outcome to the next primary. Raise CommitOutcomeUnknown if it could not tell."""
+        txid = self._next_txid()
+        if txid is None:
+            raise as_unknown_outcome(self._alias, why)
+        file = self._role.database_file
+        # A single statement takes SQLite's lock only after `prepare`, so a program such as dbshell can come between.
+        is_own_txid = was_in_transaction or is_end_of_wal(file.settings.data_path, file.path.name, txid)
+        self.pending = Commit(self._role, self._grant, txid, began, self._grant_id, why, is_own_txid)
+
+    def explain_failure(self, why: str) -> CommitLost | CommitOutcomeUnknown:
+        """Return the error for a commit that has failed in SQLite, but may be in LiteFS. Call this without locks."""
+        txid = self._next_txid()
+        with suppress(outcome_wait.Undecided):
+            if txid is not None and not outcome_wait.OutcomeWait(self._role.database_file, self._grant_id, txid).wait():
+                return as_lost(self._alias, why)
+        return as_unknown_outcome(self._alias, why)
+
+    def _next_txid(self) -> int | None:
+        """Return the lowest TXID that the current commit can have in its grant; None if either is unknown."""
+        if not self._grant or self._before is None or not self._is_in_same_grant():
+            return None
+        return self._before.txid + 1
+
+    def _is_in_same_grant(self) -> bool:
+        """Return False if this node has begun another grant since `prepare`, as after a pause of this process."""
+        return (self._received.grant(), self._received.grant_id()) == (self._grant, self._grant_id)
 
     def _find_txid(self) -> int | None:
         """Return the last TXID; None if only SQLite has the commit (../DESIGN.md, "LiteFS ignores a commit")."""
@@ -206,7 +290,10 @@ class Confirmation:
             # The iterator may have caught the error of a wait that also covered the rows.
             self.pending = self.pending or self._last_row
             self._last_row = None
-            self.wait_for_standby()
+            try:
+                self.wait_for_standby()
+            except CommitLost as error:
+                raise as_unknown_outcome(self._alias, "its last row is lost, but earlier ones may be saved") from error
 
         return run_with_cleanup(end, run)
 

@@ -9,6 +9,7 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (
+    CommitLost,
     DiskFull,
     StandbyMissing,
     WriteRejected,
@@ -32,6 +33,13 @@ _FROM_LITEFS = {
 _AFTER_FRAMES = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMMAP}
 
 
+class CommitFailed(Exception):
+    """LiteFS has stopped during a commit that SQLite has not acknowledged. The argument is the reason.
+
+    `Transaction.run` releases its locks, and raises an error with the outcome instead.
+    """
+
+
 def check_first_write(role: RoleTracker) -> None:
     """Raise the result of `find_obstacle`, if there is one."""
     if obstacle := find_obstacle(role.database_file, role.received_file):
@@ -47,8 +55,8 @@ def find_obstacle(database_file: DatabaseFile, received: ReceivedFile) -> DiskFu
         return database_file.as_disk_full_error()
     if received.state() is State.REFUSING:
         return StandbyMissing(
-            "Nothing was written: no other node is connected to receive the write, and "
-            "LITEFS[\"SYNCHRONOUS_MODE\"] is 'strict'."
+            "Nothing was written: no other node can receive the write, and the primary does not save alone. Run "
+            "manage.py litefs_status."
         )
     return None
 
@@ -68,7 +76,7 @@ def translate_error(error: sqlite3.Error, role: RoleTracker, wal_index: WalIndex
     if current is Role.GONE:
         if is_commit:
             role.writes_file.record_failure(generation)
-            return as_unknown_outcome(file.alias, f"SQLite reported {str(error)!r}, and LiteFS has stopped")
+            return CommitFailed(f"SQLite reported {str(error)!r}, and LiteFS has stopped")
         return role.as_unavailable(f"has stopped (SQLite: {error})")
     if file.is_disk_full():
         # After a failed write LiteFS has not committed. After another I/O error it may have.
@@ -90,6 +98,10 @@ def _has_dead_writers_commit(wal_index: WalIndex) -> bool:
     except OSError:
         # Without the WAL there is no evidence, so the caller gets SQLite's own error.
         return False
+
+
+def as_lost(alias: str, why: str) -> CommitLost:
+    return CommitLost(f"Nothing was written: the cluster has not saved the commit to database {alias!r} ({why}).")
 
 
 def as_unknown_outcome(alias: str, why: str) -> CommitOutcomeUnknown:

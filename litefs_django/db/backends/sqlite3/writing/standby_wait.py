@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from litefs_django._litefs.databases.transaction_files import is_end_of_wal
@@ -13,6 +14,7 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.file_lock import commit_lock_path, has_green_threads
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import txids
+from litefs_django.db.backends.sqlite3.writing.outcome_wait import PAUSE, OutcomeWait, Undecided
 from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.log import logger
@@ -33,7 +35,7 @@ class NotOnStandby(Exception):
 
 
 class NoStandby(NotOnStandby):
-    """SYNCHRONOUS_MODE is "strict", and no standby is connected. This node is still the primary."""
+    """There is no standby, and this node must not save alone. It is still the primary."""
 
 
 def pauses(database_file: DatabaseFile, first: float = _SHORTEST_PAUSE) -> Iterator[float]:
@@ -55,6 +57,17 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
         if is_received():
             return
         time.sleep(pause)
+
+
+def wait_while_missing(database_file: DatabaseFile, received: ReceivedFile) -> None:
+    """Hold a new write back while this primary has no standby, but only until FORWARDING_TIMEOUT after it has lost it.
+
+    Call this without any lock: the next standby may need a copy of the database.
+    """
+    while (seconds := received.seconds_refusing()) is not None:
+        if seconds > database_file.settings.forwarding_timeout or not database_file.has_valid_lease():
+            return
+        time.sleep(PAUSE)
 
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
@@ -94,10 +107,15 @@ class UnconfirmedReads:
     `wal_index` is that of a connection that reads. It saves requests to LiteFS.
     """
 
+    # If True, a failure does not end the wait before the cluster has decided (outcome_wait.py).
+    awaits_outcome = False
+
     def __init__(self, database_file: DatabaseFile, received: ReceivedFile, wal_index: WalIndex | None = None) -> None:
         self.database_file = database_file
         self._received = received
         self._grant = received.grant()
+        self._grant_id = received.grant_id()
+        self._outcome: OutcomeWait | None = None  # after a failure
         self._wal_index = wal_index  # until the first check
         self._guess: _Guess | None = None
         self._first_txid: int | None = None  # the last transaction at the first check
@@ -116,11 +134,20 @@ class UnconfirmedReads:
             if self.txid is None:
                 self.txid = self._find_txid()
             return self.txid is not None and is_received(self.database_file, self._received, self._grant, self.txid)
-        except NotOnStandby:
+        except NotOnStandby as failure:
             # A switchover also ends the role, but only after it has passed all transactions on.
-            if self.must_wait:
-                raise
-            return True
+            return not self.must_wait or self._are_saved_after(failure)
+
+    def _are_saved_after(self, failure: NotOnStandby) -> bool:
+        """Return True once a later primary has confirmed them. Raise `failure` if none will, or not in time."""
+        if not self.awaits_outcome or self.txid is None:
+            raise failure
+        self._outcome = self._outcome or OutcomeWait(self.database_file, self._grant_id, self.txid)
+        with suppress(Undecided):
+            is_saved = self._outcome.is_saved()
+            if is_saved is not False:
+                return bool(is_saved)
+        raise failure
 
     def sleep(self, seconds: float) -> None:
         """Sleep until the standby receives more, or for `seconds` if the next check does not depend on that."""

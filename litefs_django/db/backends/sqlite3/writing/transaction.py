@@ -6,7 +6,8 @@
 4. Take the commit lock. The supervisor takes it to stop LiteFS or to change the primary.
 5. Commit.
 6. Confirm that LiteFS has the commit, and is still the primary (`confirmation.py`).
-7. Release the locks. With SYNCHRONOUS_MODE, wait until another node has received the transaction.
+7. Release the locks. With SYNCHRONOUS_MODE, wait until another node has received the transaction, or
+   until the next primary has decided its outcome.
 
 `_begin`, `_write` and `_commit` are steps 1 to 2, 3 and 4 to 6 of a transaction; `_write_and_commit` is all of them for
 a statement in autocommit mode. `run` does step 7, and releases the locks after any exception, too. On a replica SQLite
@@ -30,9 +31,9 @@ from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
-from litefs_django.db.backends.sqlite3.writing import precedence, stray_locks
+from litefs_django.db.backends.sqlite3.writing import precedence, standby_wait, stray_locks
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation, Requests
-from litefs_django.db.backends.sqlite3.writing.failures import check_first_write, translate_error
+from litefs_django.db.backends.sqlite3.writing.failures import CommitFailed, check_first_write, translate_error
 from litefs_django.db.backends.sqlite3.writing.large_transactions import SpillGuard
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import (
@@ -83,7 +84,12 @@ class Transaction:
             # A function that SQLite calls inside another write runs this one; they commit together.
             return statement()
         earlier = self.confirmation.pending
-        result: T = run_with_cleanup(self._end_statement, self._run_on_primary, kind, statement, requests)
+        try:
+            result: T = run_with_cleanup(self._end_statement, self._run_on_primary, kind, statement, requests)
+        except CommitFailed as failure:
+            # SQLite may have left the transaction open.
+            self.locks.release_writer_lock()
+            raise self.confirmation.explain_failure(str(failure)) from failure.__cause__
         # Wait only if this statement has committed. The locks are free by now, so other writers continue meanwhile.
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
@@ -244,7 +250,8 @@ class Transaction:
         if not self.connection.in_transaction:
             # The next writer may begin. It cannot commit before this commit is confirmed.
             self.locks.release_writer_lock()
-            self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
+            has_changed_rows = self.connection.total_changes != changes_before
+            self.confirmation.confirm(began, has_changed_rows=has_changed_rows, was_in_transaction=True)
         return result
 
     def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
@@ -292,6 +299,8 @@ class Transaction:
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
         current_request.raise_if_stopped()
+        if not self.connection.in_transaction:
+            standby_wait.wait_while_missing(self._role.database_file, self._role.received_file)
         try:
             waited = self._explain_timeout(
                 lambda: self.locks.take_writer_lock(self._role.is_unusable, with_commit_lock=with_commit_lock)

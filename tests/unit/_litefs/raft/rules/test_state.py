@@ -19,6 +19,7 @@ from litefs_django._litefs.raft.rules.state import (
     Barrier,
     Command,
     CommandResult,
+    ConfirmStart,
     Expire,
     HeldLease,
     Release,
@@ -217,6 +218,7 @@ VERSION_1: dict[str, Command] = {
     ),
     '{"version": 1, "command": "SetClusterId", "cluster_id": "LFSC1"}': SetClusterId(cluster_id="LFSC1"),
     '{"version": 1, "command": "Barrier"}': Barrier(),
+    '{"version": 1, "command": "ConfirmStart", "session": "s1", "grant": 1}': ConfirmStart(session="s1", grant=1),
     f'{{"version": 1, "command": "UpdateInSync", "session": "s1", "grant": 1, "in_sync": {IN_SYNC}}}': UpdateInSync(
         session="s1", grant=1, in_sync=InSync(version=2, nodes=("web1",))
     ),
@@ -239,8 +241,16 @@ def test_format_has_not_changed() -> None:
         '{"version": 1, "cluster_id": "", "grants": 2, "lease": null, "starts": '
         '[{"grant": 2, "node": "web1", "positions": {"db": "07/ab"}}]}'
     )
-    assert found == State(grants=2)
-    assert found.starts == (StartPositions(grant=2, node="web1", positions={"db": "07/ab"}),)
+    assert found == State(grants=2, starts=(StartPositions(grant=2, node="web1", positions={"db": "07/ab"}),))
+
+
+def test_a_start_is_confirmed_also_after_its_grant() -> None:
+    starts = tuple(StartPositions(grant=grant, node="web1", positions={}, session="s1") for grant in (1, 2))
+    state = State(grants=2, starts=starts)
+    assert apply(state, encode(ConfirmStart(session="other", grant=1))).state == state
+    confirmed = apply(state, encode(ConfirmStart(session="s1", grant=1))).state
+    assert confirmed != state, "a node keeps only a state that differs"
+    assert [start.is_confirmed for start in confirmed.starts] == [True, False]
 
 
 @dataclass
