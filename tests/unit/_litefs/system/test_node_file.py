@@ -163,7 +163,7 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     writer.set_has_primary(False)
     clock[0] = 2000
     lease.beat()
-    words = (0x4C46_444A_000A_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
+    words = (0x4C46_444A_000B_0000, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
     assert struct.unpack("=14Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1, 1000)
 
 
