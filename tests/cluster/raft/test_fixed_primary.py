@@ -48,26 +48,25 @@ def test_an_acknowledged_write_survives_the_loss_of_the_primary(start_cluster: M
 
 
 @pytest.mark.slow
-def test_only_the_primary_has_to_run(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(election="static", server="gunicorn")
-    primary, *replicas = cluster.nodes
+def test_of_two_nodes_only_the_primary_has_to_run(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(2, election="static", server="gunicorn")
+    primary, replica = cluster.nodes
     primary.start()
     primary.wait_for_line("the first start needs all nodes")
     cluster.start()
-    names = [Visitor().write(replicas[0]).name]
+    names = [Visitor().write(replica).name]
     primary.kill("all")
     cluster.start()
-    names.append(Visitor().write(replicas[0]).name)
-    for node in replicas:
-        assert node.stop() == 0
+    names.append(Visitor().write(replica).name)
+    assert replica.stop() == 0
     cluster.wait_for(lambda: not primary.standby_names(), "the primary continues alone")
     assert primary.stop() == 0
     primary.start_and_wait()
     names.append(Visitor().write(primary).name)
     cluster.start()
     cluster.wait_equal()
-    assert replicas[1].tags() == names
-    cluster.wait_for(lambda: replicas[0].run_command("litefs_status").returncode == 0, "the cluster is healthy")
+    assert replica.tags() == names
+    cluster.wait_for(lambda: replica.run_command("litefs_status").returncode == 0, "the cluster is healthy")
 
 
 @pytest.mark.slow

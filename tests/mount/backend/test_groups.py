@@ -24,6 +24,7 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFile
 from litefs_django.db.backends.sqlite3.writing import group_connection, group_queue, standby_wait
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
+from litefs_django.db.backends.sqlite3.writing.outcome_wait import OutcomeWait, Undecided
 from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import ForwardRequest
 from tests.support.cluster import Cluster
@@ -208,7 +209,8 @@ def test_each_caller_waits_for_the_standby(groups: Groups, monkeypatch: pytest.M
     """This cluster has no standby, so its answer is faked."""
     monkeypatch.setattr(ReceivedFile, "grant", lambda file: 7)
     monkeypatch.setattr(standby_wait, "wait_for_commit", wait := Mock(side_effect=standby_wait.NotOnStandby("gone")))
-    assert groups.run(create("a"), create("b")) == [CommitOutcomeUnknown] * 2
+    monkeypatch.setattr(OutcomeWait, "is_saved", Mock(side_effect=[False, Undecided("time is up")]))
+    assert set(groups.run(create("a"), create("b"))) == {OperationalError, CommitOutcomeUnknown}
     assert [call.args[2:] for call in wait.call_args_list] == [(7, groups.txid())] * 2
 
 
