@@ -7,6 +7,7 @@ from typing import Any
 
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.models.signals import post_migrate
 
@@ -41,6 +42,7 @@ class LiteFSConfig(AppConfig):
             from litefs_django.forwarding.other_middleware import convert_forward_requests
 
             convert_forward_requests()
+            _guard_links()
         if apps.is_installed("dbbackup") and conf.databases():
             # Before version 5, django-dbbackup lacks the base class, and fails for an ENGINE that it does not know.
             with suppress(ImportError):
@@ -49,6 +51,16 @@ class LiteFSConfig(AppConfig):
                 dbbackup.register()
         if apps.is_installed("django_prometheus"):
             from litefs_django.monitoring import query_metrics  # noqa: F401  # importing it connects a signal
+
+
+def _guard_links() -> None:
+    from litefs_django import conf
+
+    with suppress(ImproperlyConfigured):  # the checks report it
+        if conf.get_settings().shared_directories:
+            from litefs_django.directories import publishing
+
+            publishing.guard_django()
 
 
 def _finish_migrating(using: str, **kwargs: object) -> None:

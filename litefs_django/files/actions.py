@@ -27,7 +27,7 @@ from litefs_django.checks.setups import is_shared, uploads_directory
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import thumbnails
+from litefs_django.files import linked_files, thumbnails
 from litefs_django.files.added_databases import find_added, temporary_alias
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
@@ -49,7 +49,8 @@ class Actions:
         self._shared = _shared_storage()
 
     def import_files(self, directory: Path) -> None:
-        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), dict(_walk(directory)))
+        names = dict(_walk(directory, follows_links=self._shared is None))  # the database has no links
+        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), names)
 
     def export_files(self, directory: Path) -> None:
         target = FileSystemStorage(directory, allow_overwrite=True)
@@ -95,7 +96,7 @@ class Actions:
                         failed[name] = problem
                         continue
                     try:
-                        was_copied = _copy_file(source, target, name)
+                        was_copied = self._copy_entry(source, target, name)
                         if was_copied:
                             copied += 1
                     except (OSError, DataError, SuspiciousFileOperation, UnicodeError) as error:
@@ -114,10 +115,23 @@ class Actions:
                 f"{len(failed)} of {len(names)} files were not copied. Fix the errors above, and try again."
             )
 
+    def _copy_entry(self, source: Storage, target: Storage, name: str) -> bool:
+        """Copy a file or a link. Return False if the target has it already. Raise OSError."""
+        if isinstance(source, FileSystemStorage) and isinstance(target, FileSystemStorage):
+            root = Path(source.location)
+            is_link = (root / name).is_symlink() if source is self._shared else linked_files.stays_link(root, name)
+            if is_link:
+                return linked_files.copy_link(root, Path(target.location), name)
+        if isinstance(target, FileSystemStorage):
+            linked_files.refuse_links(Path(target.location), name)
+        return _copy_file(source, target, name)
+
 
 def _unused_on_disk(shared: FileSystemStorage, used: set[str], keep: Sequence[str]) -> UnusedFiles:
     keep = [*keep, *(f"{glob.escape(prefix)}*" for prefix in media_prefixes())]  # the directories of other storages
-    for name, problem in _walk(Path(shared.location)):
+    found = dict(_walk(Path(shared.location)))
+    used = used | linked_files.needed_through_links(Path(shared.location), used, found)
+    for name, problem in found.items():
         if problem is not None or _is_needed(name, used, keep):
             continue
         try:
@@ -238,8 +252,10 @@ def _databases_with(model: type[Model]) -> set[str]:
     return {router.db_for_read(model), *others}
 
 
-def _walk(directory: Path, prefix: str = "", parents: tuple[Path, ...] = ()) -> Iterator[tuple[str, str | None]]:
-    """Yield the name of each file, with the reason why it cannot be copied, or None. Follow links, as Django does."""
+def _walk(
+    directory: Path, prefix: str = "", parents: tuple[Path, ...] = (), *, follows_links: bool = False
+) -> Iterator[tuple[str, str | None]]:
+    """Yield the name of each file and of each link that is not followed, with the reason why it cannot be copied."""
     parents = (*parents, directory.resolve())
     try:
         paths = sorted(directory.iterdir())
@@ -249,7 +265,7 @@ def _walk(directory: Path, prefix: str = "", parents: tuple[Path, ...] = ()) -> 
     for path in paths:
         name = prefix + path.name
         try:
-            mode = path.stat().st_mode
+            mode = path.stat(follow_symlinks=follows_links).st_mode
         except OSError as error:
             link = f"it is a link to {path.readlink()}: " if os.path.islink(path) else ""
             yield name, f"{link}{error.strerror}."
@@ -259,11 +275,11 @@ def _walk(directory: Path, prefix: str = "", parents: tuple[Path, ...] = ()) -> 
         elif any(parent.is_relative_to(path.resolve()) for parent in parents):
             yield name, f"it is a link to {path.resolve()}, which contains the link. Remove it."
         else:
-            yield from _walk(path, f"{name}/", parents)
+            yield from _walk(path, f"{name}/", parents, follows_links=follows_links)
 
 
 def _problem(name: str, mode: int) -> str | None:
-    if not stat.S_ISREG(mode):
+    if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
         return "it is a pipe, a socket or a device."
     try:
         name.encode()

@@ -25,6 +25,7 @@ from django.utils.http import content_disposition_header
 from django.views.decorators.http import conditional_page, require_safe
 
 from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.directories.publishing import served_path
 from litefs_django.files import shared_reads
 from litefs_django.files.chunk_reader import BLOCK_SIZE
 from litefs_django.files.models import MediaFile
@@ -65,6 +66,7 @@ def serve_from_disk(request: HttpRequest, name: str) -> HttpResponseBase:
     path = Path(default_storage.path(name))
     if stored := shared_reads.find(str(path)):
         return _respond(request, name, stored.entry.size, f"{stored.entry.content}", stored.open)
+    path = served_path(path)
     try:
         status = path.stat()
     except OSError as error:

@@ -47,8 +47,14 @@ def prepare(uploads: str | None) -> None:
             store = Store(name)
             store.sweep()  # creates the tables, also for an empty directory
             if os.path.isdir(path):
-                for file, reason in copying.bring_along(store, path).failures.items():
+                for file, reason in copying.bring_along(store, path, source_of=_original).failures.items():
                     sys.stderr.write(f"Warning: {file!r} in {store.name} was not copied to the nodes: {reason}.\n")
+
+
+def _original(path: str) -> str:
+    """Return the project's own file if the node's copy of the project has only a link to it, because it is large."""
+    target = os.readlink(path) if os.path.islink(path) else ""
+    return target if os.path.isabs(target) and path.endswith(f"/disk{target}") else path
 
 
 def _place_for_options() -> str:
