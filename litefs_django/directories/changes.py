@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
-from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.db.handed_out.upload_names import VERSION, marker, parse_version, version_mark, version_range
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.tree import Entry, Tree, as_error, new_id, split
 
@@ -150,6 +150,7 @@ class Changes(Tree):
         for path, descendant in descendants:
             self._delete(path, descendant)
             self._write(new + path.removeprefix(old), descendant)
+            self._check_version(new + path.removeprefix(old), replaced=None)
 
     def set_attributes(self, path: str, permissions: int | None, modified: int | None, identity: str = "") -> None:
         """Change an entry. With `identity`, raise ESTALE if another one has taken its name."""
@@ -161,6 +162,9 @@ class Changes(Tree):
 
     def add_marks(self, marks: Sequence[str]) -> None:
         for mark in marks:
+            if mark.startswith(VERSION):  # a name has only one
+                sql = "DELETE FROM litefs_marks WHERE directory = %s AND mark BETWEEN %s AND %s"
+                self.rows(sql, self.directory, *version_range(parse_version(mark)[0]))
             self.rows(_INSERT_MARK, self.directory, mark)
 
     def remove_marks(self, prefix: str) -> None:
@@ -217,6 +221,7 @@ class Changes(Tree):
     def _put(self, path: str, entry: Entry, replaced: Entry | None) -> None:
         self._touch(split(path)[0])
         self._write(path, entry)
+        self._check_version(path, replaced)
         if replaced is not None and replaced.content:
             self._expire(replaced.content, KEEP_REPLACED)
 
@@ -227,8 +232,22 @@ class Changes(Tree):
         sql = "DELETE FROM litefs_entries WHERE directory = %s AND parent = %s AND name = %s"
         self.rows(sql, self.directory, *split(path))
         if not entry.is_directory:
-            # A signed URL of this name may be known. The marker keeps a new upload from getting it (files/DESIGN.md).
-            self.add_marks([marker(path.removeprefix("/"))])
+            self._change_version(path)
+
+    def _check_version(self, path: str, replaced: Entry | None) -> None:
+        """Keep the signed URLs of earlier files from opening the one that has just got this path."""
+        if replaced is not None:
+            if replaced.size:  # an empty file only reserves the name
+                self._change_version(path)
+            return
+        # A restore, and format 10 and older, leave a marker without a version.
+        used = marker(path.removeprefix("/"))
+        if self.has_mark(used) and self.name_version(used) is None:
+            self._change_version(path)
+
+    def _change_version(self, path: str) -> None:
+        used = marker(path.removeprefix("/"))
+        self.add_marks([used, version_mark(used, time.time_ns())])
 
     def _touch(self, path: str) -> None:
         """Update the times of a directory. Raise OSError if another node has removed it."""

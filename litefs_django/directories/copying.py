@@ -10,7 +10,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
 from litefs_django.db.handed_out.upload_names import DELETED, marker
@@ -22,6 +22,7 @@ from litefs_django.directories.tree import Entry, Tree, as_error, split
 # These errors are not caused by a single file.
 _OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
 _BATCH_FILES = 500
+_MAX_STEM = 50  # characters, so that a conflict's name has less than 255 bytes
 
 NOT_A_FILE = "it is a pipe, a socket or a device"
 OUTER_DIRECTORY = "it is a link to a directory outside, whose files no other node would get"
@@ -30,11 +31,12 @@ NOT_UTF8 = "its name is not UTF-8"
 
 @dataclass
 class Brought:
-    """The names of the files that were copied, of those whose name another file has, and the reasons for the rest."""
+    """The names of the files that were copied, of the links whose name is taken, and the reasons for the rest."""
 
     copied: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
     failures: dict[str, str] = field(default_factory=dict)
+    renamed: dict[str, str] = field(default_factory=dict)  # files whose name was taken, with that of their copy
 
 
 def bring_along(
@@ -223,10 +225,17 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
                 put(store, name, file, entry, replaces=NO_FILE, mark=mark)
                 brought.copied.append(name)
                 return
-    if stored_digest(store, f"/{name}") == digest:
-        store.change("add_marks", [mark])
-    else:
-        brought.conflicts.append(name)
+        if store.find(f"/{name}") is None:
+            store.catch_up(f"/{name}")
+        if stored_digest(store, f"/{name}") == digest:
+            store.change("add_marks", [mark])
+            return
+        # Nodes that have kept their own uploads may have different files with one name. The mount must hide neither.
+        taken = PurePosixPath(name)
+        other = str(taken.with_stem(f"{taken.stem[:_MAX_STEM]}.conflict-{digest.hex()[:16]}"))
+        with suppress(FileExistsError):  # another node has had the same file
+            put(store, other, file, entry, replaces=NO_FILE, mark=mark)
+        brought.renamed[name] = other
 
 
 def _is_deleted(tree: Tree, name: str) -> bool:

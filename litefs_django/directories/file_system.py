@@ -6,11 +6,10 @@ import errno
 import itertools
 import os
 import stat
-import time
 from pathlib import Path
 
 from litefs_django import conf
-from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.directories import fuse, links
 from litefs_django.directories.file import File
 from litefs_django.directories.fuse import Request
@@ -23,7 +22,6 @@ from litefs_django.directories.tree import NEW_ROOT, Entry, as_error, split
 # A hidden directory with an empty file for each name that was used. With this identity, a file's path is its mark.
 _MARKS = NEW_ROOT._replace(identity=DELETED.removesuffix("/"))
 _MARKS_PATH = f"/{_MARKS.identity}"
-_MAX_REMOVERS = 1000
 _RENAME_NOREPLACE = 1
 _MAX_TIME = 2**63 - 1  # nanoseconds, in the year 2262; the largest number that SQLite stores
 
@@ -43,7 +41,6 @@ class FileSystem:
         self._handles = Handles(device, first_number)
         self._listing_numbers = itertools.count(first_number)
         self._listings: dict[int, list[tuple[str, int]]] = {}  # the names and modes of each open directory
-        self._removers: dict[int, tuple[str, int]] = {}  # by thread: the path of its last removal, and the time
         self._reopening: set[tuple[int, str | None]] = set()  # each thread and path whose open() has raised ESTALE
 
     def _inode(self, request: Request) -> Inode:
@@ -56,37 +53,24 @@ class FileSystem:
 
     def look_up(self, request: Request, name: str) -> bytes:
         path = self._path(request, name)
-        if _is_reserved(path):
-            inode = self._find_reserved(path, request.thread)
-        else:
-            inode = self.names.find(self._inode(request), name)
+        inode = self._find_reserved(path) if _is_reserved(path) else self.names.find(self._inode(request), name)
         if not isinstance(inode, File):
             self._reopening.discard((request.thread, path))
         if inode is None:
             raise as_error(errno.ENOENT)
         return fuse.as_name(inode.number, self._as_shown(inode.entry))
 
-    def _find_reserved(self, path: str, thread: int) -> Inode | None:
-        """Return the directory of the marks, or a mark in it.
-
-        If the mark is for the thread's last removal, it has the time of that, so SharedStorage can allow a replacement.
-        """
+    def _find_reserved(self, path: str) -> Inode | None:
+        """Return the directory of the marks, or a mark in it. Its mtime is the version of its name."""
         if path == _MARKS_PATH:
             with self._inodes.lock:
                 return self._inodes.assign(path, _MARKS)
         self._store.catch_up_with_rows(path)
-        if not self._store.has_mark(path, path):
+        version = self._store.query(lambda tree: tree.name_version(path), path)
+        if not version and not self._store.has_mark(path, path):
             return None
-        removed, removed_at = self._removers.get(thread, ("", 0))
-        full = self._store.full_path(removed)
-        is_own = bool(full and marker(full[1:]) == path)
         with self._inodes.lock:
-            return self._inodes.add(None, Entry(stat.S_IFREG, 0, removed_at if is_own else 0, 0, None))
-
-    def _record_removal(self, path: str, thread: int) -> None:
-        if len(self._removers) > _MAX_REMOVERS:
-            self._removers.clear()
-        self._removers[thread] = (path, time.time_ns())
+            return self._inodes.add(None, Entry(stat.S_IFREG, 0, version or 0, 0, None))
 
     def forget(self, request: Request, lookups: int) -> None:
         with self._inodes.lock:
@@ -123,7 +107,6 @@ class FileSystem:
     def remove_file(self, request: Request, name: str) -> None:
         path = self._path(request, name)
         self.names.remove_file(path)
-        self._record_removal(path, request.thread)
 
     def rename(self, request: Request, new_parent: int, name: str, new_name: str) -> None:
         self.rename_with_flags(request, new_parent, 0, name, new_name)
@@ -135,7 +118,6 @@ class FileSystem:
         parent = self._inodes.get(new_parent)
         _checked_new(self.names.path_of(parent, new_name))
         self.names.rename(old, parent, new_name, may_replace=not flags)
-        self._record_removal(old, request.thread)
 
     def open_directory(self, request: Request) -> bytes:
         return fuse.as_handle(next(self._listing_numbers))

@@ -19,7 +19,7 @@ logger = logging.getLogger("litefs_django.directories")
 
 _MAX_LOGGED = 10  # local files that could not be copied
 _REPORT_INTERVAL = 5.0  # seconds
-_CONFLICT = "a different file has this name"
+_CONFLICT = "it is a link, and a different file has this name"
 # These last until the local files change.
 _LASTING = {copying.NOT_A_FILE, copying.NOT_UTF8, copying.OUTER_DIRECTORY, _CONFLICT}
 
@@ -58,6 +58,8 @@ def _copy(store: Store, mount_path: Path, local: str) -> dict[str, str]:
     brought = copying.bring_along(store.observed(progress.repeat), local, progress.report, mount_path)
     if brought.copied:
         logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount_path)
+    for name, other in brought.renamed.items():
+        logger.warning("a different file has the name %r in %s, so this node's is now %r", name, mount_path, other)
     return brought.failures | dict.fromkeys(brought.conflicts, _CONFLICT)
 
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from django.db import OperationalError
 
 from litefs_django.db import direct_read
+from litefs_django.db.handed_out import upload_names
 from litefs_django.directories.database import CHUNK_SIZE
 
 _BY_IDENTITY = "FROM litefs_entries WHERE directory = %s AND identity = %s AND content IS NULL"
@@ -211,6 +212,13 @@ class Tree:
     def find_marks(self, marks: Sequence[str]) -> set[str]:
         sql = "SELECT mark FROM litefs_marks WHERE directory = %s AND mark IN (SELECT value FROM json_each(%s))"
         return {mark for (mark,) in self.rows(sql, self.directory, json.dumps(marks))}
+
+    def name_version(self, marker: str) -> int | None:
+        """Return the version of the name with this marker (../files/DESIGN.md); None if it has none."""
+        sql = "SELECT mark FROM litefs_marks WHERE directory = %s AND mark BETWEEN %s AND %s"
+        for (mark,) in self.rows(sql, self.directory, *upload_names.version_range(marker)):
+            return upload_names.parse_version(mark)[1]
+        return None
 
     def has_mark(self, mark: str) -> bool:
         return bool(self.rows("SELECT 1 FROM litefs_marks WHERE directory = %s AND mark = %s", self.directory, mark))

@@ -81,7 +81,10 @@ def test_a_batch_replaces_nothing_and_brings_nothing_back(store: Store, local: P
     copying.bring_along(store, tmp_path / "first")
     fill(local, {"taken": b"local", "parent/child": b"child", "new": b"new"})
     brought = copying.bring_along(store, local)
-    assert (brought.copied, brought.conflicts, list(brought.failures)) == (["new"], ["taken"], ["parent/child"])
+    assert (brought.copied, list(brought.renamed), list(brought.failures)) == (["new"], ["taken"], ["parent/child"])
+    assert content_of(store, f"/{brought.renamed['taken']}") == b"local"
+    store.change("remove", f"/{brought.renamed['taken']}", False)
+    assert not copying.bring_along(store, local).renamed
     store.change("remove", "/deleted", False)
     fill(tmp_path / "last", {"deleted": b"2", "last": b"last"})
     copying.bring_along(store, tmp_path / "last")
