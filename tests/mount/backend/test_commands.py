@@ -73,6 +73,7 @@ def test_dbshell(shared_pair: Cluster) -> None:
     primary, replica = shared_pair.nodes
     run_python(primary, shell.format("CREATE TABLE t (x)"), "shell.sqlite3")
     run_python(primary, shell.format("INSERT INTO t VALUES (7)"), "shell.sqlite3")
+    assert run_python(primary, shell.format("PRAGMA cache_spill"), "shell.sqlite3") == "0\n"
     shared_pair.wait_equal("shell.sqlite3")
     for node in (primary, replica):
         assert run_python(node, shell.format("SELECT x FROM t"), "shell.sqlite3") == "7\n"

@@ -14,7 +14,10 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 
 # The shell does not take the writer lock. Before version 3.51.3, SQLite could damage the database by a checkpoint while
 # another program writes (https://sqlite.org/wal.html#walresetbug).
-_NO_CHECKPOINTS = ["-cmd", ".output /dev/null", "-cmd", "PRAGMA wal_autocheckpoint = 0", "-cmd", ".output stdout"]
+_NO_CHECKPOINTS = "PRAGMA wal_autocheckpoint = 0"
+# LiteFS can stop if a part of a transaction is rolled back after SQLite has written some of its pages.
+_NO_SPILLS = "PRAGMA cache_spill = OFF"
+_SETUP = ["-cmd", ".output /dev/null", "-cmd", _NO_CHECKPOINTS, "-cmd", _NO_SPILLS, "-cmd", ".output stdout"]
 
 _WARNING = (
     "Warning: a commit in this shell returns before the standby has received it, and is lost if this node fails at "
@@ -46,7 +49,7 @@ class DatabaseClient(client.DatabaseClient):
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
         try:
-            self._run(file.uri("rw"), [*_NO_CHECKPOINTS, *parameters])
+            self._run(file.uri("rw"), [*_SETUP, *parameters])
         finally:
             # The shell fails if any statement has failed, also after others were committed.
             try:
