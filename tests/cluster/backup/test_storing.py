@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from litefs_django._litefs.backup.errors import NotInBackup
 from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.restore import prove
-from litefs_django._litefs.backup.snapshot import take_snapshot
+from litefs_django._litefs.backup.snapshot import Snapshot, take_snapshot
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.backup.takeover import Successor
 from tests.support.backups import restored_names
@@ -55,6 +56,23 @@ def txid(node: Node) -> int:
     position = node.position()
     assert position is not None
     return position.txid
+
+
+@pytest.mark.exhaustive
+def test_only_the_first_snapshot_excuses_a_delay(node: Node, store: BackupStore) -> None:
+    backup, _ = backup_of(node, store)
+    are_excused = []
+
+    def take() -> AbstractContextManager[Snapshot]:
+        are_excused.append(maintenance.copying_since is not None)
+        return take_snapshot(node.litefs_url, DATABASE, node.data / "dbs" / DATABASE / "ltx", node.data)
+
+    maintenance = Maintenance(backup, 86400, take)
+    maintenance.run()
+    assert maintenance.copying_since is None
+    backup.request_snapshot()
+    maintenance.run()
+    assert are_excused == [True, False]
 
 
 def test_any_moment(node: Node, store: BackupStore) -> None:

@@ -17,10 +17,13 @@ CREATE = "litefs_on_primary", "createsuperuser", "--noinput", "--username=bob", 
 def test_only_the_primary_runs_the_command(start_cluster: MakeCluster) -> None:
     primary, replica = start_cluster(2, bare=True, tables=True).nodes
     assert run(replica, *CREATE) == (0, "", "")
-    assert fail_with_traceback(replica, *CREATE[1:]) == (
+    error, fix = fail(replica, *CREATE[1:], "--skip-checks").splitlines()
+    assert "NotPrimaryError: Database 'default' cannot be written" in error
+    assert fix == (
         "Node 'node2' is a replica and cannot write. Run this command on the primary, 'node1' (node1): "
-        "python -m django createsuperuser --noinput --username=bob --email=bob@example.com"
+        "python -m django createsuperuser --noinput --username=bob --email=bob@example.com --skip-checks"
     )
+    assert fail_with_traceback(replica, *CREATE[1:], "--traceback").endswith(" --traceback")
     succeed(replica, "check")
     assert succeed(primary, *CREATE) == "Superuser created successfully.\n"
     assert "That username is already taken" in fail(primary, *CREATE)
