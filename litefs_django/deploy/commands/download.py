@@ -8,6 +8,7 @@ import shutil
 import tarfile
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path, PurePosixPath
 from typing import IO
@@ -71,21 +72,30 @@ def _replace_databases(console: Console, files: Path, names: Mapping[str, str], 
 
 def _merge(console: Console, source: Path, target: Path | None, mark: str) -> None:
     """Move the files below `source` into `target`. A different file of the same name gets `mark` in its name."""
-    paths = [path for path in source.rglob("*") if path.is_file()]
+    paths = [path for path in source.rglob("*") if path.is_symlink() or path.is_file()]
     if not paths:
         return
     if target is None:
         console.note("Warning: the uploads were left out, because these settings have no MEDIA_ROOT.")
         return
     differing = 0
-    for path in paths:
-        kept = _put(path, target / path.relative_to(source), mark)
-        if kept:
+    # First, because each link that is moved changes the meaning of others.
+    outer = {path for path in paths if not _is_inside(path, source)}
+    for path in list(paths):
+        place = target / path.relative_to(source)
+        if path in outer or not _is_inside(place.parent, target):
+            console.note(f"Warning: {str(place)!r} was left out, because a link leads out of {target}.")
+            paths.remove(path)
+        elif _put(path, place, mark):
             differing += 1
     message = f"Wrote {len(paths)} file{pluralize(len(paths))} below {target}."
     if differing:
         message += f" {differing} had other content, which is kept with {mark} in their names."
     console.note(message)
+
+
+def _is_inside(path: Path, directory: Path) -> bool:
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
 
 
 def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, str]:
@@ -104,8 +114,8 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
     with console.step("Downloading"), tempfile.TemporaryFile(dir=directory.parent) as archive:
         machine.download(archive, "send_copies", machine.facts.current)
         directory.mkdir(mode=0o700)
-        for path in _extract(archive, directory):
-            console.note(f"Warning: this computer ignores the case of names, so one file is now {path.name!r}.")
+        for warning in _extract(archive, directory):
+            console.note(f"Warning: {warning}")
     # The site's code has reported the names, so they could be any paths of this computer.
     missing = set(names.values()) - {path.name for path in directory.iterdir() if path.is_file()}
     if missing:
@@ -113,18 +123,23 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
     return names
 
 
-def _extract(archive: IO[bytes], directory: Path) -> list[Path]:
-    """Extract the archive, and return the files that needed another name.
+def _extract(archive: IO[bytes], directory: Path) -> list[str]:
+    """Extract the archive, and return warnings.
 
-    The site's user has made the archive, so this writes only plain files, and only below `directory`.
+    The site's user has made the archive, so this writes only files and harmless links, and only below `directory`.
     """
     renamed: list[Path] = []
+    links: dict[PurePosixPath, str] = {}
     archive.seek(0)
     try:
         with tarfile.open(fileobj=archive, mode="r|") as tar:
             for entry in tar:
                 path = PurePosixPath(entry.name)
-                if not entry.isfile() or path.is_absolute() or ".." in path.parts:
+                if path.is_absolute() or ".." in path.parts:
+                    continue
+                if entry.issym():
+                    links[path] = entry.linkname
+                if not entry.isfile():
                     continue
                 target = directory / path
                 content = tar.extractfile(entry)
@@ -137,7 +152,35 @@ def _extract(archive: IO[bytes], directory: Path) -> list[Path]:
                     shutil.copyfileobj(content, file)
     except tarfile.TarError as error:
         raise DeployError(f"The download is incomplete ({error}). Run the command again.") from error
-    return renamed
+    warnings = [f"this computer ignores the case of names, so one file is now {path.name!r}." for path in renamed]
+    # Last, so that no file is written through a link.
+    left_out = _make_links(links, directory)
+    return warnings + [f"the link {str(path)!r} to {links[path]!r} was left out." for path in left_out]
+
+
+def _make_links(links: Mapping[PurePosixPath, str], directory: Path) -> list[PurePosixPath]:
+    """Create the links that stay in their top directory, such as "media". Return the others."""
+    made = set()
+    for path, target in links.items():
+        link = directory / path
+        has_plain_parent = Path(os.path.realpath(link.parent)) == directory.resolve() / path.parent
+        if len(path.parts) > 1 and has_plain_parent:
+            with suppress(OSError):  # the name is taken, or Windows allows this user no links
+                link.parent.mkdir(parents=True, exist_ok=True)
+                link.symlink_to(target)
+                made.add(path)
+    # Only all links together show where each one leads.
+    while outer := {path for path in made if not _is_inside(directory / path, directory / path.parts[0])}:
+        for path in outer:
+            (directory / path).unlink()
+        made -= outer
+    return [path for path in links if path not in made]
+
+
+def _is_same(first: Path, second: Path) -> bool:
+    if first.is_symlink() or second.is_symlink():
+        return first.is_symlink() and second.is_symlink() and first.readlink() == second.readlink()
+    return filecmp.cmp(first, second, shallow=False)
 
 
 def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) -> Path | None:
@@ -147,7 +190,7 @@ def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) 
     """
     kept = None
     target.parent.mkdir(parents=True, exist_ok=True)
-    if os.path.lexists(target) and (suffixes or not filecmp.cmp(source, target, shallow=False)):
+    if os.path.lexists(target) and (suffixes or not _is_same(source, target)):
         kept = target.with_name(f"{target.stem}.{mark}{target.suffix}")
         if os.path.lexists(kept):
             raise DeployError(
@@ -160,5 +203,7 @@ def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) 
     for suffix in suffixes:
         if os.path.lexists(f"{target}{suffix}"):
             os.rename(f"{target}{suffix}", f"{new_name}{suffix}")
+    if source.is_symlink():
+        target.unlink(missing_ok=True)  # shutil.move() would put it into the directory that the same link leads to
     shutil.move(source, target)
     return kept

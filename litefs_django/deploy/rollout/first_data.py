@@ -22,6 +22,7 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.packing.release import Release
+from litefs_django.directories.publishing import is_static_file
 
 
 @dataclass(frozen=True)
@@ -79,12 +80,20 @@ class LocalData:
         if not release.shares_uploads:
             # The files of other storages must not reach the database.
             skipped |= {root / prefix for prefix in self.not_uploads}
+
+        def is_skipped(path: Path) -> bool:
+            return path in skipped or Path(os.path.realpath(path)) in private
+
         archive = directory / "uploads.tar"
         with _writing_tar(archive, f"The uploads in {root}") as tar:
-            for path in _walk(root, is_skipped=lambda path: path in skipped or path.resolve() in private):
-                if path.is_dir():
+            for path, link in _walk_directory(root, is_skipped, is_shared=release.shares_uploads):
+                name = "." if path == root else f"./{path.relative_to(root).as_posix()}"
+                if link is not None:
+                    _add_link(tar, name, link)
+                    continue
+                if path.is_dir() and not release.shares_uploads:
                     _refuse_broken_links(child for child in path.iterdir() if child not in skipped)
-                tar.add(path, "." if path == root else f"./{path.relative_to(root).as_posix()}", recursive=False)
+                tar.add(path, name, recursive=False)
         return archive
 
 
@@ -108,7 +117,9 @@ class LocalDirectories:
         if path.name.endswith(SQLITE_SUFFIXES) and _is_sqlite(Path(str(path).rpartition("-")[0])):
             # The copy of the database includes its journal.
             return True
-        is_private = path.resolve() in self.private or path.name == ".env" or path.name.startswith(".env.")
+        is_private = (
+            Path(os.path.realpath(path)) in self.private or path.name == ".env" or path.name.startswith(".env.")
+        )
         return is_private or path.name in (".gitignore", ".gitkeep")
 
     def copy_to(
@@ -125,19 +136,65 @@ class LocalDirectories:
             return
         archive = directory / "directories.tar"
         with _writing_tar(archive, f'LITEFS_DEPLOY["{key}"]') as tar:
-            for path in self._paths_to_copy(release, names):
+            for path, link in self._paths_to_copy(release, names):
+                if link is not None:
+                    _add_link(tar, path.relative_to(self._root).as_posix(), link)
+                    continue
                 # The site may be using a database.
                 source = copy_database(path, directory / "database") if _is_sqlite(path) else path
                 tar.add(source, path.relative_to(self._root).as_posix(), recursive=False, filter=_writable)
         cluster.each(lambda machine: machine.change_files("import_directories", release.id, data=archive), machines)
 
-    def _paths_to_copy(self, release: Release, names: Sequence[str]) -> Iterator[Path]:
+    def _paths_to_copy(self, release: Release, names: Sequence[str]) -> Iterator[tuple[Path, str | None]]:
         # A shared directory may be inside one that each machine keeps.
         others = [self._root / name for name in release.shared.values() if name not in names]
         for name in names:
-            for path in _walk(self._root / name, self._is_skipped):
+            is_shared = name in release.shared.values()
+            for path, link in _walk_directory(self._root / name, self._is_skipped, is_shared=is_shared):
                 if not any(map(path.is_relative_to, others)):
-                    yield path
+                    yield path, link
+
+
+def _walk_directory(
+    root: Path, is_skipped: Callable[[Path], bool], *, is_shared: bool
+) -> Iterator[tuple[Path, str | None]]:
+    """Yield each path to copy, with its target if it stays a link. Only a shared directory keeps its links."""
+    if not is_shared:
+        yield from ((path, None) for path in _walk(root, is_skipped))
+        return
+
+    def is_link(path: Path) -> bool:
+        return path != root and path.is_symlink()
+
+    for path in _walk(root, lambda path: is_link(path) or is_skipped(path)):
+        yield path, None
+        if path.is_dir():
+            for link in sorted(filter(is_link, path.iterdir())):
+                if not is_skipped(link):
+                    yield link, _shared_target(link, root)
+
+
+def _shared_target(link: Path, root: Path) -> str | None:
+    """Return the link's target for the machines; None if they get its content. Raise DeployError."""
+    real = Path(os.path.realpath(link))
+    if real.is_relative_to(root.resolve()):
+        target = os.readlink(link)
+        is_portable = not os.path.isabs(target) and ".." not in Path(target).parts
+        return target if is_portable else Path(os.path.relpath(real, link.parent.resolve())).as_posix()
+    if is_static_file(real):
+        return None
+    _refuse_broken_links([link])
+    raise DeployError(
+        f"The link {link} leads out of {root}, to {real}. Visitors might read a copy of that. Remove the link, or "
+        "replace it by the files that belong there."
+    )
+
+
+def _add_link(tar: tarfile.TarFile, name: str, target: str) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.type = tarfile.SYMTYPE
+    entry.linkname = target
+    tar.addfile(entry)
 
 
 def _walk(path: Path, is_skipped: Callable[[Path], bool], above: Collection[Path] = ()) -> Iterator[Path]:

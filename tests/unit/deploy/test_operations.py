@@ -211,6 +211,38 @@ def test_a_download_writes_only_plain_files_below_its_directory(tmp_path: Path) 
         download._extract(io.BytesIO(archive.getvalue()[:1000]), tmp_path / "short")
 
 
+def test_a_download_keeps_only_links_that_stay_inside(tmp_path: Path) -> None:
+    inner = {"media/d/root": "..", "media/latest": "d/a"}
+    outer = {"media/db": "../db.sqlite3", "media/chain": "d/root/..", "media/out": str(tmp_path), "media/out/b": "d"}
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w|") as tar:
+        for name, target in (outer | inner).items():
+            entry = tarfile.TarInfo(name)
+            entry.type = tarfile.SYMTYPE
+            entry.linkname = target
+            tar.addfile(entry)
+        tar.addfile(tarfile.TarInfo("media/d/a"), io.BytesIO())
+    warnings = download._extract(archive, tmp_path / "in")
+    assert [warning.split("'")[1] for warning in warnings] == list(outer)
+    assert {name: str((tmp_path / "in" / name).readlink()) for name in inner} == inner
+    assert list(tmp_path.iterdir()) == [tmp_path / "in"]
+
+
+def test_a_download_for_development_writes_through_no_link(tmp_path: Path) -> None:
+    for name in ("media", "outside"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "media/trap").symlink_to("../outside")
+    for source in (tmp_path / "first", tmp_path / "second"):
+        for name in ("d", "trap"):
+            (source / name).mkdir(parents=True)
+            (source / name / "a").touch()
+        (source / "inner").symlink_to("d")
+        (source / "outer").symlink_to("../outside")
+        download._merge(Mock(), source, tmp_path / "media", "old")
+        assert sorted(path.name for path in (tmp_path / "media").rglob("*")) == ["a", "d", "inner", "trap"]
+    assert not list((tmp_path / "outside").iterdir())
+
+
 def test_a_replaced_database_keeps_its_wal(tmp_path: Path) -> None:
     for name in ("new", "db.sqlite3", "db.sqlite3-wal"):
         (tmp_path / name).write_text(name)

@@ -6,10 +6,12 @@ import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine.site_files import directories, moving
 from tests.unit.deploy.disk import Disk, read, write
 
 ODD = "data/-a b\n'$(x)*\udcff"
@@ -139,3 +141,21 @@ def test_interrupted_moves_are_completed(disk: Disk) -> None:
     site = disk.install("b", directories=["x", "y"])
     assert [(site / name).read_text() for name in ("x/1", "y/2")] == ["1", "2"]
     assert disk.switch("b").groups == []
+
+
+def test_the_first_data_goes_through_no_link_in_a_shared_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared = tmp_path / "disk/shared"
+    for path in (shared, tmp_path / "kept", tmp_path / "outside", tmp_path / "source/data/shared/trap/d"):
+        path.mkdir(parents=True)
+    (tmp_path / "kept/data").symlink_to("../disk")  # the owner has moved it
+    (shared / "trap").symlink_to(tmp_path / "outside")
+    (tmp_path / "outside/a").write_text("outside")
+    (tmp_path / "source/data/shared/trap/a").write_text("copied")
+    (tmp_path / "source/data/shared/link").symlink_to("b")
+    monkeypatch.setattr(moving, "_is_shared", lambda directory: directory.is_relative_to(shared))
+    monkeypatch.setattr("os.link", Mock(side_effect=PermissionError))
+    directories.receive(Mock(kept=tmp_path / "kept", conflicts=shared / "conflicts"), tmp_path / "source")
+    assert [(path.name, path.read_text()) for path in (tmp_path / "outside").iterdir()] == [("a", "outside")]
+    assert (shared / "link").readlink() == Path("b")

@@ -78,9 +78,30 @@ def test_links_among_the_uploads(tmp_path: Path) -> None:
     site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
     data = first_data.LocalData({}, tmp_path / "media", first_data.LocalDirectories(site, tmp_path, []))
     primary = Mock()
-    data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
+    data.copy_to(Mock(), primary, Mock(shared={}, shares_uploads=False), tmp_path, Mock())
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./.env", "./linked", "./linked/a"]
+
+
+@pytest.mark.parametrize("key", ["uploads", "shared_directories"])
+def test_a_shared_directory_keeps_its_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    write(tmp_path, dict.fromkeys(["media/d/a", "static/none.png", "elsewhere/a"], ""))
+    monkeypatch.setattr(first_data, "is_static_file", lambda path: path.name == "none.png")
+    links = {"d/absolute": tmp_path / "media/d/a", "inner": "d", "broken": "no", "static": "../static/none.png"}
+    for name, target in links.items():
+        (tmp_path / "media" / name).symlink_to(str(target))
+    names = [] if key == "uploads" else ["media"]
+    site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[], shared_directories=names))
+    directories = first_data.LocalDirectories(site, tmp_path, [])
+    data = first_data.LocalData({}, None if names else tmp_path / "media", directories)
+    release = Mock(shared={name: name for name in names}, directories=[], shares_uploads=True)
+    data.copy_to(Mock(), Mock(), release, tmp_path, Mock())
+    with tarfile.open(next(tmp_path.glob("*.tar"))) as archive:
+        copied = {Path(entry.name).name: entry.linkname for entry in archive if not entry.isdir()}
+    assert copied == {"a": "", "absolute": "a", "inner": "d", "broken": "no", "static": ""}
+    (tmp_path / "media/outer").symlink_to("inner/../../elsewhere")
+    with pytest.raises(DeployError, match="media/outer leads out of"):
+        data.copy_to(Mock(), Mock(), release, tmp_path, Mock())
 
 
 def test_links_to_private_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
@@ -91,7 +112,7 @@ def test_links_to_private_files_are_not_copied_as_uploads(tmp_path: Path) -> Non
     directories = first_data.LocalDirectories(site, tmp_path, [tmp_path / "data/site.db"])
     data = first_data.LocalData({}, tmp_path / "media", directories)
     primary = Mock()
-    data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
+    data.copy_to(Mock(), primary, Mock(shared={}, shares_uploads=False), tmp_path, Mock())
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./a", "./data", "./data/b"]
 
@@ -105,7 +126,7 @@ def test_a_broken_link_among_the_uploads_stops_the_copy(tmp_path: Path, target: 
     data = first_data.LocalData({"default": tmp_path / "db.sqlite3"}, tmp_path / "media", directories)
     primary = Mock()
     with pytest.raises(DeployError, match="pictures/2023 among the uploads leads nowhere"):
-        data.copy_to(Mock(), primary, Mock(shared={}), tmp_path, Mock())
+        data.copy_to(Mock(), primary, Mock(shared={}, shares_uploads=False), tmp_path, Mock())
     assert primary.mock_calls == []
 
 

@@ -21,6 +21,7 @@ from litefs_django.deploy.on_machine.site_files.moving import (
     is_same_file,
     open_files,
     place,
+    real_directory,
     remove_empty_directories,
 )
 from litefs_django.deploy.on_machine.site_files.places import ASIDE, InstalledRelease, Places, files_in, store
@@ -148,16 +149,19 @@ def _drain(places: Places, release: InstalledRelease, aside: Path, directory: st
 def _copy_directories(source: Path, target: Path) -> None:
     """Create the directories of `source` in `target`, wherever their names are free."""
     for directory, _, _ in os.walk(source):
-        with suppress(FileExistsError, NotADirectoryError):
-            (target / Path(directory).relative_to(source)).mkdir()
+        relative = Path(directory).relative_to(source)
+        parent = real_directory(target, relative.parent)
+        if is_plain(parent):
+            with suppress(FileExistsError, NotADirectoryError):
+                (parent / relative.name).mkdir()
 
 
 def receive(places: Places, source: Path) -> None:
     """Add the files of --copy-data. They displace those that BUILD or the trial have created."""
     _copy_directories(source, places.kept)
     for name, path in files_in(source):
-        target = (places.kept / name).parent.resolve() / path.name
-        if differ(path, target):
+        target = real_directory(places.kept, Path(name).parent) / path.name
+        if is_plain(target.parent) and differ(path, target):
             _displace(places, target, name)
         _place_or_store(path, target, places.conflicts / "copy-data", f"site/{name}")
 

@@ -88,6 +88,16 @@ def place(source: Path, target: Path) -> bool:
     return True
 
 
+def real_directory(base: Path, relative: Path) -> Path:
+    """Resolve the links with which the owner moves a directory to another disk, but none in a shared directory."""
+    current = base.resolve()
+    for index, part in enumerate(relative.parts):
+        if current.is_dir() and _is_shared(current):
+            return current.joinpath(*relative.parts[index:])
+        current = (current / part).resolve()
+    return current
+
+
 def _is_shared(directory: Path) -> bool:
     """Return True if the directory is on the mount of a shared directory."""
     device = directory.stat().st_dev
@@ -98,12 +108,13 @@ def _is_shared(directory: Path) -> bool:
 
 
 def _copy_to_shared(source: Path, target: Path) -> bool:
-    """Like `place`, for a shared directory. That has no links, and shows other machines only complete files."""
-    if source.is_symlink():
-        return False
+    """Like `place`, for a shared directory. That has no hard links, and shows others only complete files."""
     try:
-        with source.open("rb") as original, target.open("xb") as copy:
-            shutil.copyfileobj(original, copy)
+        if source.is_symlink():
+            target.symlink_to(os.readlink(source))
+        else:
+            with source.open("rb") as original, target.open("xb") as copy:
+                shutil.copyfileobj(original, copy)
     except FileExistsError:  # another machine was quicker
         return not differ(source, target)
     return True
