@@ -26,6 +26,7 @@ RELEASES = (
     "585e50f7",  # adds the standby's spool and the shared directories
     "5f22fe77",  # adds the ids of forwarded requests, and version 2 of the spool
     "8120c6c5",  # removes those ids
+    "124945e0",  # gives each node Raft's files
 )
 LAST = "5f22fe77"  # the release that tests and benchmarks run beside this code
 

@@ -1,6 +1,6 @@
 """Runs three nodes of an earlier release, ends them, and stores their files as frozen data (`frozen.py`).
 
-    python -m tests.released.freezer format9
+    python -m tests.released.freezer format10
 
 This needs git's history and FUSE. The formats 1 to 6 also need aiohttp, and format 7 needs mfusepy.
 """
@@ -78,7 +78,8 @@ class Freezer:
         if archive.has_uploads:
             stored_data(primary, "store", frozen.UPLOAD)
             upload_url = frozen.shell(primary, _PRINT_URL.format(frozen.UPLOAD))
-        signed_in_database = _sign(primary, _DEPLOYED_STORAGE, "database") if archive.has_signed_urls else {}
+        has_deployed_storage = archive.has_signed_urls and archive.format < 10
+        signed_in_database = _sign(primary, _DEPLOYED_STORAGE, "database") if has_deployed_storage else {}
         signed_in_directory = _sign(primary, frozen.SHARED_STORAGE, "directory") if archive.has_directories else {}
         if archive.has_backup:
             self._note_moment(primary)
