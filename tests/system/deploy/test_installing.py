@@ -37,6 +37,21 @@ def test_a_new_machine(project: Project, machines: Machines) -> None:
     assert "/venvs/" in machines.ssh(1, search).stdout
     assert machines.ssh(1, f"sudo -u nobody {search}").stdout == ""
     assert request(machines, 1, "/static/admin/css/base.css")[0] == 200
+    check_missing_firewall(project, machines)
+
+
+def check_missing_firewall(project: Project, machines: Machines) -> None:
+    """A node of an earlier release has no firewall. A program that fails stands in for a kernel without nftables."""
+    machines.run(1, "rm -r /etc/systemd/system/litefs-site.service.d; systemctl daemon-reload")
+    machines.wait_for(1, "! nft list tables | grep 'litefs_[0-9]'")
+    machines.run(1, "ln -s /bin/false /usr/local/sbin/nft")
+    project.next_release()
+    assert "Cannot keep other users away from LiteFS" in project.deploy(code=1)
+    assert page(machines, 1)["release"] == 1
+    machines.run(1, "rm /usr/local/sbin/nft")
+    project.write(".env.production", "NEW=1\n")  # restarts the node, as an upgrade does
+    project.deploy()
+    machines.run(1, "nft list tables | grep 'litefs_[0-9]'")
 
 
 def test_the_previous_release_is_installed_again(project: Project, machines: Machines) -> None:
