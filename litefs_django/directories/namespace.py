@@ -7,6 +7,7 @@ import logging
 import os
 import stat
 import time
+from contextlib import suppress
 
 from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.file import File
@@ -160,7 +161,9 @@ class Namespace:
     def set_attributes(self, inode: Inode, permissions: int | None, modified: int | None) -> None:
         if isinstance(inode, Directory):
             path = self.path_of(inode)
-            self._store.change("set_attributes", path, permissions, modified, paths=[path, inode.path or path])
+            with suppress(FileNotFoundError):  # it has been removed, but is still open
+                self._store.change("set_attributes", path, permissions, modified, paths=[path, inode.path or path])
+            inode.entry = inode.entry.with_attributes(permissions, modified)
             return
         is_newest = self.is_newest(inode)
         with inode.lock:

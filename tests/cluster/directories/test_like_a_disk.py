@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import shutil
@@ -17,7 +18,7 @@ from typing import IO, Any
 import pytest
 from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage
-from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, seed, settings
 from hypothesis import strategies as st
 
 from litefs_django.directories.database import CHUNK_SIZE, NAME
@@ -32,9 +33,11 @@ class Content(bytes):
         return f"<{len(self)} bytes that begin with {self[:4]!r}>"
 
 
-names = st.sampled_from(["a", "b", "d", "d/a", "d/b", "d/e", "d/e/a", "d-x", "d0", "ü %_'.txt", "n" * 256])
+names = st.sampled_from(["a", "b", "b/a", "d", "d/a", "d/b", "d/e", "d/e/a", "d-x", "d0", "ü %_'.txt", "n" * 256])
+# None has "..", or is the root, so that no rename can lead a call out of the test's directory, or a copy into itself.
+targets = st.sampled_from(["a", "b", "d", "d/a", "e", "missing/a", "./d/", "{root}/d", "{root}/d/a", "{root}/b"])
 sizes = st.sampled_from([0, 1, 5, 4096, CHUNK_SIZE - 1, CHUNK_SIZE, CHUNK_SIZE + 1, 8 * CHUNK_SIZE + 1])
-contents = st.builds(lambda size, seed: Content(Random(seed).randbytes(size)), sizes, st.integers(0, 9))
+contents = st.builds(lambda size, number: Content(Random(number).randbytes(size)), sizes, st.integers(0, 9))
 modes = st.sampled_from(["rb", "r+b", "wb", "w+b", "ab", "a+b", "xb"])
 slots = st.integers(0, 1)
 
@@ -47,6 +50,7 @@ class Place:
         self.maps: dict[int, mmap.mmap] = {}
         self.storage = FileSystemStorage(root)
         self.files: dict[int, IO[bytes]] = {}
+        self.directories: dict[int, int] = {}
 
     def write(self, name: str, mode: str, content: bytes) -> int:
         with (self.root / name).open(mode) as file:
@@ -72,8 +76,58 @@ class Place:
         return sorted(result) if isinstance(result, list) else result
 
     def with_paths(self, function: Callable[..., Any], source: str, target: str) -> None:
-        if not target.startswith(f"{source}/") or function in (os.rename, os.replace):  # a copy would never end
+        real_source, real_target = (os.path.realpath(self.root / name) for name in (source, target))
+        is_endless = real_target.startswith(f"{real_source}/") and function is copy_tree
+        if not is_endless:
             function(self.root / source, self.root / target)
+
+    def link(self, name: str, target: str) -> None:
+        (self.root / name).symlink_to(target.format(root=self.root))
+
+    def describe_link(self, name: str) -> object:
+        path = self.root / name
+        target = os.readlink(path)
+        return target.removeprefix(str(self.root)), path.lstat().st_mode, path.lstat().st_size - len(target)
+
+    def open_directory(self, slot: int, name: str) -> None:
+        descriptor = os.open(self.root / name, os.O_DIRECTORY)
+        if slot in self.directories:
+            os.close(self.directories[slot])
+        self.directories[slot] = descriptor
+
+    def in_directory(self, slot: int, action: str, name: str) -> object:
+        """Use a name in an open directory, which may have been renamed or removed since."""
+        if slot not in self.directories:
+            return None
+        here = self.directories[slot]
+        other = self.directories.get(1 - slot, here)
+
+        def opener(path: str, flags: int) -> int:
+            return os.open(path, flags, 0o644, dir_fd=here)
+
+        match action:
+            case "list":
+                return sorted((entry.name, entry.is_symlink()) for entry in os.scandir(here))
+            case "read":
+                with open(name, "rb", opener=opener) as file:
+                    return file.read()
+            case "write":
+                with open(name, "ab", opener=opener) as file:
+                    return file.write(b"through a directory")
+            case "link":
+                return os.symlink("a", name, dir_fd=here)
+            case "chmod":
+                os.chmod(here, 0o750)
+                return os.fstat(here).st_mode
+            case "rename":
+                return os.rename(name, "b", src_dir_fd=here, dst_dir_fd=other)
+        return getattr(os, action)(name, dir_fd=here)
+
+    def close_all(self) -> None:
+        for slot in list(self.files):
+            self.close(slot)
+        while self.directories:
+            os.close(self.directories.popitem()[1])
 
     def save(self, name: str, content: bytes) -> str:
         self.storage.delete(name)
@@ -140,17 +194,36 @@ class Place:
             self.files.pop(slot).close()
 
 
+def copy_tree(source: Path, target: Path) -> None:
+    shutil.copytree(source, target, symlinks=True)
+
+
+def rename_if_free(source: Path, target: Path) -> None:
+    no_replace = 1
+    if ctypes.CDLL(None, use_errno=True).renameat2(0, bytes(source), 0, bytes(target), no_replace):
+        raise OSError(ctypes.get_errno(), "renameat2")
+
+
 def call(method: str, *arguments: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
     return st.tuples(st.just(method), *arguments)
 
 
 of_path = [os.mkdir, os.makedirs, os.rmdir, os.remove, os.listdir, shutil.rmtree, os.path.exists, os.path.isdir]
-of_paths = [os.rename, os.replace, shutil.copy2, shutil.copyfile, shutil.copytree]
+of_paths = [os.rename, rename_if_free, shutil.copy2, shutil.copyfile, copy_tree]
+actions = st.sampled_from(["list", "read", "write", "link", "chmod", "rename", "mkdir", "rmdir", "remove", "readlink"])
+calls_in_directory = call("in_directory", slots, actions, st.sampled_from(["a", "b", "e"]))
+directory_names = st.sampled_from(["d", "d/e", "b", "d/b", "d0", "d0/e"])
 calls = st.one_of(
     call("write", names, modes, contents),
     call("write", names, st.just("wb"), contents),
     call("save", names, contents),
-    st.tuples(st.sampled_from(["read", "map", "describe", "set_time", "list"]), names),
+    st.tuples(st.sampled_from(["read", "map", "describe", "set_time", "list", "describe_link"]), names),
+    call("link", names, targets),
+    call("link", st.sampled_from(["b", "d/b", "d0"]), targets),
+    call("open_directory", slots, directory_names),
+    call("with_paths", st.just(os.rename), directory_names, directory_names),
+    calls_in_directory,
+    calls_in_directory,
     call("with_path", st.sampled_from(of_path), names),
     call("with_path", st.just(os.truncate), names, sizes),
     call("with_path", st.just(os.chmod), names, st.sampled_from([0o700, 0o755])),
@@ -185,10 +258,32 @@ def outcome(place: Place, method: str, *arguments: Any) -> object:
 
 
 def content_of(root: Path) -> dict[str, object]:
-    return {
-        str(path.relative_to(root)): (path.stat().st_mode, path.read_bytes() if path.is_file() else None)
-        for path in root.rglob("*")
-    }
+    def content(path: Path) -> object:
+        if path.is_symlink():
+            return os.readlink(path).removeprefix(str(root))
+        return path.read_bytes() if path.is_file() else None
+
+    return {str(path.relative_to(root)): (path.lstat().st_mode, content(path)) for path in root.rglob("*")}
+
+
+def generated(examples: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator for a test with `given`. LITEFS_TEST_SEED chooses other calls."""
+    options = settings(
+        max_examples=examples,
+        phases=[Phase.generate],  # shrinking would take many minutes
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    return lambda test: seed(os.environ.get("LITEFS_TEST_SEED", "0"))(options(test))
+
+
+START = [
+    ("save", "d/a", b"first"),
+    ("save", "d/e/a", b"second"),
+    ("save", "a", b"third"),
+    ("open_directory", 0, "d"),
+    ("open_directory", 1, "d/e"),
+]
 
 
 @pytest.mark.slow
@@ -199,25 +294,18 @@ def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) 
     node = getattr(nodes, role)
     other = nodes.others(node)[-1]
 
-    # Shrinking would take many minutes.
-    @settings(
-        max_examples=examples,
-        phases=[Phase.generate],
-        report_multiple_bugs=False,
-        suppress_health_check=list(HealthCheck),
-    )
+    @generated(examples)
     @example([("open", 0, "a", "ab"), ("use", 0, "truncate", 3), ("read", "a"), ("use", 0, "write", b"!")])
     @given(st.lists(calls, min_size=12, max_size=25))
     def compare(program: list[tuple[Any, ...]]) -> None:
         local, shared = places = [Place(Path(tempfile.mkdtemp(dir=parent))) for parent in (tmp_path, node.media)]
         try:
-            for step in [("save", "d/a", b"first"), ("save", "a", b"second"), *program]:
+            for step in [*START, *program]:
                 assert outcome(shared, *step) == outcome(local, *step), step[:3]
             assert content_of(shared.root) == content_of(local.root)
         finally:
             for place in places:
-                for slot in list(place.files):
-                    place.close(slot)
+                place.close_all()
         nodes.wait_equal(NAME)
         assert content_of(other.media / shared.root.name) == content_of(local.root)
         shutil.rmtree(local.root)
@@ -241,12 +329,7 @@ def on_a_disk(step: tuple[Any, ...]) -> tuple[Any, ...]:
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("examples", [5, exhaustive(150)])
 def test_files_stay_open_while_another_node_changes_them(nodes: Cluster, tmp_path: Path, examples: int) -> None:
-    @settings(
-        max_examples=examples,
-        phases=[Phase.generate],
-        report_multiple_bugs=False,
-        suppress_health_check=list(HealthCheck),
-    )
+    @generated(examples)
     @given(st.lists(st.tuples(changing_calls, st.lists(reading_calls, min_size=2, max_size=5)), min_size=3, max_size=6))
     def compare(program: list[tuple[tuple[Any, ...], list[tuple[Any, ...]]]]) -> None:
         local, shared = places = [Place(Path(tempfile.mkdtemp(dir=it))) for it in (tmp_path, nodes.replica.media)]
@@ -264,7 +347,47 @@ def test_files_stay_open_while_another_node_changes_them(nodes: Cluster, tmp_pat
                     assert outcome(shared, *step) == outcome(local, *step), (change[:3], step)
         finally:
             for place in places:
-                for slot in list(place.files):
-                    place.close(slot)
+                place.close_all()
+
+    compare()
+
+
+moving_calls = st.one_of(
+    call("with_paths", st.sampled_from([os.rename, rename_if_free]), directory_names, directory_names),
+    call("with_paths", st.just(os.rename), st.sampled_from(["d", "d/e"]), st.sampled_from(["b", "d0"])),
+    call("with_path", st.sampled_from([os.makedirs, shutil.rmtree]), directory_names),
+    call("link", directory_names, targets),
+    call("save", names, st.just(b"from another node")),
+)
+following_calls = st.one_of(
+    calls_in_directory,
+    calls_in_directory,
+    call("open_directory", slots, directory_names),
+    call("with_paths", st.just(os.rename), directory_names, directory_names),
+    st.tuples(st.sampled_from(["read", "list", "describe_link"]), names | directory_names),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("examples", [5, exhaustive(150)])
+def test_directories_stay_open_while_another_node_moves_them(nodes: Cluster, tmp_path: Path, examples: int) -> None:
+    @generated(examples)
+    @given(st.lists(st.tuples(moving_calls, st.lists(following_calls, min_size=2, max_size=4)), min_size=3, max_size=6))
+    def compare(program: list[tuple[tuple[Any, ...], list[tuple[Any, ...]]]]) -> None:
+        local, shared = places = [Place(Path(tempfile.mkdtemp(dir=it))) for it in (tmp_path, nodes.replica.media)]
+        other = Place(nodes.primary.media / shared.root.name)
+        try:
+            for step in START:
+                assert outcome(shared, *step) == outcome(local, *step)
+            for change, steps in program:
+                assert outcome(other, *change) == outcome(local, *change), change
+                nodes.wait_equal(NAME)
+                for step in steps:
+                    assert outcome(shared, *step) == outcome(local, *step), (change, step)
+            assert content_of(shared.root) == content_of(other.root) == content_of(local.root)
+        finally:
+            for place in places:
+                place.close_all()
 
     compare()
