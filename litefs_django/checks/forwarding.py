@@ -7,15 +7,20 @@ from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.encoding import force_bytes
 
 from litefs_django import conf
 from litefs_django._litefs.config.conflicts import forwarding_problems
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.system import host_names
+from litefs_django._litefs.system.private_networks import PublicAddressError
 from litefs_django.checks.base import also_check, as_error, check, cluster_settings, own_litefs_settings, valid_settings
 
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.
 MONITORING = ("aws_xray_sdk", "django_prometheus", "elasticapm", "opentelemetry", "scout_apm")
+_DNS_TIMEOUT = 1.0  # seconds
 
 
 def _middleware_settings() -> LiteFSSettings | None:
@@ -74,28 +79,41 @@ def check_missing_middleware(configured: LiteFSSettings) -> Iterator[CheckMessag
         )
 
 
-@check("port", cluster_settings, deploy=True)
-def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Warn about requests that are forwarded without encryption outside of private networks (W032)."""
-    if MIDDLEWARE not in settings.MIDDLEWARE or configured.forwarding != "forward":
+@check("settings", valid_settings)
+def check_secret(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Report a SECRET that is one of Django's keys (E034)."""
+    try:
+        keys = {force_bytes(key) for key in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)}
+    except ImproperlyConfigured:  # SECRET_KEY is empty
         return
-    from litefs_django._litefs.start.listening import public_addresses
+    if keys.intersection(map(force_bytes, configured.secrets)):
+        yield Error(
+            'LITEFS["SECRET"]: is the same as SECRET_KEY, or as one of SECRET_KEY_FALLBACKS. Anyone who has seen that '
+            "key, for example in the repository, could read and replace the databases.",
+            hint="Generate another secret with secrets.token_urlsafe(32), and read it from an environment variable.",
+            id="litefs_django.E034",
+        )
 
+
+@check("port", valid_settings, deploy=True)
+def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Report an http URL with a public address, to which no node connects (E033)."""
     urls = {f'LITEFS["NODES"]["{node.name}"]["URL"]': node.url for node in configured.cluster.data_nodes}
     urls['LITEFS["PRIMARY_URL"]'] = configured.cluster.primary_url
     for key, text in urls.items():
         url = urlsplit(text or "")
         if url.scheme != "http" or "{name}" in url.netloc:
             continue
-        if public := public_addresses(url.hostname or ""):
-            yield Warning(
-                f"{key}: requests are forwarded without encryption to "
-                f"{', '.join(sorted(map(str, public)))}, a public address. Others can read passwords and cookies in "
-                "them.",
-                hint="Use an address on a private network, or https. If a VPN encrypts the connection, silence "
-                '"litefs_django.W032".',
-                id="litefs_django.W032",
+        try:
+            host_names.resolve(url.hostname or "", _DNS_TIMEOUT, only_private=True)
+        except PublicAddressError as error:
+            yield Error(
+                f"{key}: {error}. Others could read the pages, passwords and cookies that nodes forward.",
+                hint="Use an address on a private network or a VPN, or an https URL.",
+                id="litefs_django.E033",
             )
+        except OSError:
+            continue  # DNS may not know the name yet. Each connection checks its address, too.
 
 
 @also_check("project", cluster_settings, deploy=True)

@@ -1,6 +1,7 @@
 """Connections to the application servers of the nodes, at their URL.
 
-An https URL may have a certificate that is derived from SECRET, and may ask for one.
+An https URL may have a certificate that is derived from SECRET, and may ask for one. An http URL leads only to
+private addresses, because forwarded requests contain pages, passwords and cookies.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from urllib.parse import urlsplit
 
@@ -74,10 +75,12 @@ def new_connection(url: str, identity: Identity | None) -> HTTPConnection:
     """Return a connection to this base URL, not connected yet."""
     host, port = endpoint(url)
     connection = HTTPConnection(host or "", port)
-    if urlsplit(url).scheme == "https":
+    has_tls = urlsplit(url).scheme == "https"
+    if has_tls:
         connection = HTTPSConnection(host or "", port, context=https_context(identity))
     # http.client's own function would wait for DNS, also during a failover.
-    connection._create_connection = host_names.create_connection  # type: ignore[attr-defined]
+    connect = partial(host_names.create_connection, only_private=not has_tls)
+    connection._create_connection = connect  # type: ignore[attr-defined]
     return connection
 
 

@@ -111,10 +111,9 @@ async def connect_unix(address: str) -> Connection:
 
 
 async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) -> Connection:
-    """Connect to a host name or an address. Raise OSError."""
-    if host_names.is_address(host):
-        return await connect(host, port, **tls)
-    *others, last = await asyncio.to_thread(host_names.resolve, host, dns_timeout)
+    """Connect to a host name or an address; without `tls`, only to a private one. Raise OSError."""
+    resolve = partial(host_names.resolve, host, dns_timeout, only_private=not tls)
+    *others, last = resolve() if host_names.is_address(host) else await asyncio.to_thread(resolve)
     for address in others:
         # The next address may work. The caller gets the error of the last one.
         with suppress(OSError):

@@ -7,7 +7,7 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SupervisorError
@@ -15,21 +15,6 @@ from litefs_django._litefs.system.threads import run_in_thread
 
 Address = IPv4Address | IPv6Address
 
-_PRIVATE = (
-    # Private networks (RFC 1918 and 4193).
-    "10.0.0.0/8",
-    "172.16.0.0/12",
-    "192.168.0.0/16",
-    "fc00::/7",
-    # Carrier-grade NAT (RFC 6598).
-    "100.64.0.0/10",
-    # Loopback.
-    "127.0.0.0/8",
-    "::1/128",
-    # Link-local.
-    "169.254.0.0/16",
-    "fe80::/10",
-)
 _DNS_TIMEOUT = 3.0  # seconds
 _ADDRESS_INTERVAL = 0.5  # seconds between two attempts to use the address
 
@@ -86,20 +71,6 @@ def check_relay_port(settings: LiteFSSettings) -> None:
             f'LITEFS["NODES"]["{this.name}"]: cannot listen on {settings.relay_host}, port {this.relay_port} '
             f'({problem.strerror}). "ADDRESS" must be an address of this machine, and "RELAY_PORT" a free port.'
         )
-
-
-def public_addresses(host: str) -> list[Address]:
-    """Return the addresses of `host` outside of private networks; none if the name cannot be resolved."""
-    try:
-        return [address for address in _resolve(host) if not _is_private(address)]
-    except OSError:
-        return []
-
-
-def _is_private(address: Address) -> bool:
-    if isinstance(address, IPv6Address) and address.ipv4_mapped:
-        address = address.ipv4_mapped
-    return any(address in ip_network(network) for network in _PRIVATE)
 
 
 def _resolve(host: str) -> list[Address]:

@@ -10,6 +10,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from ipaddress import ip_address
 
+from litefs_django._litefs.system.private_networks import keep_private
 from litefs_django._litefs.system.threads import run_in_thread
 
 _PATIENCE = 0.1  # seconds that a lookup may take before the last answer is used
@@ -34,8 +35,16 @@ def resolve_in_advance(hosts: Iterable[str]) -> None:
         wait([_look_up(host)[0] for host in hosts if not is_address(host)], _PATIENCE)
 
 
-def resolve(host: str, timeout: float | None) -> list[str]:
-    """Return the IP addresses of a host. Raise OSError, also if no answer is known after `timeout` seconds."""
+def resolve(host: str, timeout: float | None, *, only_private: bool = False) -> list[str]:
+    """Return the IP addresses of a host. Raise OSError, also if no answer is known after `timeout` seconds.
+
+    Pass `only_private` for a connection without TLS. A host with only public addresses then raises PublicAddressError.
+    """
+    addresses = _all_addresses(host, timeout)
+    return keep_private(addresses) if only_private else addresses
+
+
+def _all_addresses(host: str, timeout: float | None) -> list[str]:
     if is_address(host):
         return [host]
     try:
@@ -72,10 +81,12 @@ def _look_up(host: str) -> tuple[Future[list[str]], float]:
     return last
 
 
-def create_connection(address: tuple[str, int], timeout: float, source_address: None = None) -> socket.socket:
+def create_connection(
+    address: tuple[str, int], timeout: float, source_address: None = None, *, only_private: bool = False
+) -> socket.socket:
     """Like `socket.create_connection`, which http.client calls with these arguments."""
     host, port = address
-    *others, last = resolve(host, timeout)
+    *others, last = resolve(host, timeout, only_private=only_private)
     for other in others:
         with suppress(OSError):  # the next address may work
             return socket.create_connection((other, port), timeout)

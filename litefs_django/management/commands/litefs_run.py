@@ -19,6 +19,7 @@ from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
 from litefs_django.checks.caches_sessions_uploads import check_uploads
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files, refuse_disabled_node
+from litefs_django.checks.forwarding import check_encryption
 from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.db.moments import parse_moment
 from litefs_django.management.base import LiteFSCommand, disabled_message
@@ -140,7 +141,7 @@ class Command(LiteFSCommand):
     def _run_checks(self, settings: LiteFSSettings) -> None:
         """Run this app's system checks. Those of other apps may need a database."""
         with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
-            found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor()]
+            found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor(), *check_encryption()]
         # `prepare` reports E009, together with all else that this machine lacks.
         found = [message for message in found if message.id != "litefs_django.E009"]
         is_cluster = len(settings.cluster.data_nodes) > 1

@@ -18,6 +18,7 @@ from litefs_django.checks.forwarding import (
     check_forwarding,
     check_middleware_order,
     check_missing_middleware,
+    check_secret,
 )
 from litefs_django.middleware import LiteFSMiddleware
 from tests.unit.checks.registered import run_check
@@ -133,10 +134,24 @@ def test_unencrypted_url(configure: Configure, url: str, is_reported: bool) -> N
     litefs["NODES"]["b"]["URL"] = url
     configure(litefs)
     found = check_encryption(None)
-    assert ids(found) == (["W032"] if is_reported else [])
+    assert ids(found) == (["E033"] if is_reported else [])
     assert all('LITEFS["NODES"]["b"]["URL"]' in message.msg for message in found)
-    configure({**litefs, "FORWARDING": "redirect"})
-    assert check_encryption(None) == []
+    assert all(message.level == ERROR for message in found)
+
+
+def test_unencrypted_primary_url(configure: Configure) -> None:
+    configure({"PRIMARY_URL": "http://203.0.113.7:8000", "SECRET": "x" * 32})
+    assert ids(check_encryption(None)) == ["E033"]
+
+
+@pytest.mark.parametrize(
+    ("key", "fallbacks", "expected"),
+    [("x" * 32, [], ["E034"]), ("other", [b"y" * 32], ["E034"]), ("other", ["older"], []), ("", [], [])],
+)
+def test_secret_is_a_key_of_django(configure: Configure, key: str, fallbacks: list[Any], expected: list[str]) -> None:
+    configure({**LITEFS, "SECRET": ["x" * 32, "y" * 32]})
+    with override_settings(SECRET_KEY=key, SECRET_KEY_FALLBACKS=fallbacks):
+        assert ids(check_secret(None)) == expected
 
 
 def test_middleware_not_used(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -128,3 +128,15 @@ def test_settings_are_checked() -> None:
     with pytest.raises(CommandError, match="Command not found: '/nonexistent/server'"):
         call_command("litefs_run", "/nonexistent/server")
     assert not Path("/nonexistent").exists()
+
+
+@pytest.mark.slow
+def test_no_node_with_a_public_url(environment: dict[str, str], tmp_path: Path) -> None:
+    """If the checks passed, the missing program would end the start before any connection."""
+    nodes = {name: {"ADDRESS": f"127.0.0.{name}", "URL": f"http://203.0.113.{name}:8000"} for name in "123"}
+    paths = {key: str(tmp_path / key) for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH", "BINARY")}
+    environment["LITEFS_TEST_LITEFS"] = json.dumps({"NODE": "1", "NODES": nodes, "SECRET": "x" * 32, **paths})
+    environment["LITEFS_TEST_SETTINGS"] = "{}"
+    result = litefs_run(environment, "--", "true")
+    assert result.returncode == 1
+    assert '(litefs_django.E033) LITEFS["NODES"]["2"]["URL"]: 203.0.113.2 is a public address' in result.stderr

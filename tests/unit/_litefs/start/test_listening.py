@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import socket
-import threading
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -33,40 +32,3 @@ def test_relay_port_in_use() -> None:
             listening.check_relay_port(settings)
         listening.check_relay_port(parse_settings({"RELAY_PORT": port}, {}))  # an unlisted node takes any port
     assert listening.bind_problem("127.0.0.1", port) is None
-
-
-@pytest.mark.parametrize(
-    "address",
-    ["8.8.8.8", "172.32.0.1", "100.128.0.1", "192.169.0.1", "203.0.113.7", "2001:4860:4860::8888", "::ffff:8.8.8.8"],
-)
-def test_public_address(address: str) -> None:
-    assert len(listening.public_addresses(address)) == 1
-
-
-@pytest.mark.parametrize(
-    "address",
-    [
-        *("10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1", "127.0.0.1", "169.254.1.1", "100.64.0.1"),
-        *("100.127.255.255", "fd00::1", "fe80::1", "::1", "::ffff:10.0.0.1", "localhost"),
-    ],
-)
-def test_private_address(address: str) -> None:
-    assert listening.public_addresses(address) == []
-
-
-@pytest.mark.parametrize("hangs", [False, True])
-def test_host_name(monkeypatch: pytest.MonkeyPatch, hangs: bool) -> None:
-    """Replace the system's resolver: no name in tests resolves to a public address, or hangs."""
-    over = threading.Event()
-
-    def resolve(*args: object, **kwargs: object) -> list[object]:
-        if hangs:
-            over.wait(60)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("8.8.8.8", 0))]
-
-    monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    if hangs:
-        monkeypatch.setattr(listening, "_DNS_TIMEOUT", 0.1)
-    found = listening.public_addresses("web1.example.com")
-    over.set()
-    assert list(map(str, found)) == ([] if hangs else ["8.8.8.8"])
