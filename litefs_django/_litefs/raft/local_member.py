@@ -384,7 +384,7 @@ class LocalMember:
     def on_hello(self, name: str, hello: Hello) -> None:
         """Process the hello of a node whose settings agree with this one's. That node is a peer from now on."""
         if name == self.fixed_primary and not hello.is_voting and self.state.grants:
-            # Only that node had the log. Starting now lets this one be its standby from the first write on.
+            # Only that node had the log. This one cannot be its standby before it has dropped its copy.
             raise LeaseError(f"{name}, the fixed primary, has restarted. Restarting with an empty log.")
         self._store_cluster_id(hello.cluster_id)
         self.on_times(name, hello)

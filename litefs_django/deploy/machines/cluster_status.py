@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from litefs_django._litefs.health.rules import Problem
+from litefs_django._litefs.health.rules import Problem, Rule
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +35,7 @@ class Status:
     nodes: Sequence[Node] = ()
     lease: Lease | None = None  # None unless that node runs
     standbys: Sequence[str] = ()
-    alone_since: str | None = None  # None while the primary has a standby
+    alone_since: str | None = None  # None unless the primary saves without a standby
     problems: Sequence[Problem] = ()
 
     def node(self, name: str) -> Node:
@@ -48,7 +48,8 @@ class Status:
         if not all(connected.get(node.name) for node in nodes):
             return False
         candidates = [node for node in nodes if node.candidate]
-        has_standby = len(candidates) < 2 or self.alone_since is None
+        is_refusing = any(problem.rule is Rule.WRITES_REFUSED for problem in self.problems)
+        has_standby = len(candidates) < 2 or (self.alone_since is None and not is_refusing)
         replicas = [node for node in candidates if node.role == "replica"]
         return has_standby and all(node.in_sync is not False and node.lag is not None for node in replicas)
 
