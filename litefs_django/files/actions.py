@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import json
 import os
 import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -30,6 +31,7 @@ from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import linked_files, thumbnails
 from litefs_django.files.added_databases import find_added, temporary_alias
 from litefs_django.files.models import MediaFile
+from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.progress import InterruptibleProgress
 
@@ -48,9 +50,25 @@ class Actions:
         self.verbosity = verbosity
         self._shared = _shared_storage()
 
-    def import_files(self, directory: Path) -> None:
-        names = dict(_walk(directory, follows_links=self._shared is None))  # the database has no links
-        self._copy(FileSystemStorage(directory), self._shared or DatabaseStorage(), names)
+    def import_files(self, directory: Path, into: str | None = None) -> None:
+        """Copy the files into the storage of uploads, or `into` a path in any shared directory."""
+        if into is None:
+            target: Storage = self._shared or DatabaseStorage()
+        elif is_shared(into):
+            target = FileSystemStorage(into)
+        else:
+            raise CommandError(f"--into {into!r} is in no shared directory, so only this node would get the files.")
+        names = dict(_walk(directory, follows_links=isinstance(target, DatabaseStorage)))  # the database has no links
+        self._copy(FileSystemStorage(directory), target, names)
+
+    def print_versions(self) -> None:
+        """Print JSON with the version of each upload that has replaced another, for a site that leaves the package."""
+        found = {}
+        if isinstance(default_storage, SharedStorage):
+            entries = _walk(Path(default_storage.location), follows_links=True)
+            names = [name for name, problem in entries if problem is None]
+            found = {name: str(version) for name in names if (version := default_storage.version(name))}
+        self.stdout.write(json.dumps(found, indent=2))
 
     def export_files(self, directory: Path) -> None:
         target = FileSystemStorage(directory, allow_overwrite=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 
 from django.apps import AppConfig
-from django.core.signals import request_started
 
 
 class FilesConfig(AppConfig):
@@ -19,7 +18,6 @@ class FilesConfig(AppConfig):
 
         if sys.platform == "win32":  # it has no deployed sites
             return
-        from litefs_django.files import django_patches, used_names
+        from litefs_django.files import django_patches
 
         django_patches.apply()
-        request_started.connect(used_names.expect_no_replacement)

@@ -17,7 +17,15 @@ from django.http.response import HttpResponseBase
 from litefs_django.checks.setups import uploads_directory
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.files.names import looks_like_page
-from litefs_django.files.signed_storage import SignedStorage, is_listed, is_signed, public_uploads, requires_login
+from litefs_django.files.signed_storage import (
+    SignedStorage,
+    is_listed,
+    is_signed,
+    needs_signature,
+    public_uploads,
+    requires_login,
+    signed_version,
+)
 from litefs_django.files.views import serve, serve_from_disk
 from litefs_django.forwarding.routing import serves_uploads
 
@@ -57,8 +65,13 @@ def _is_opened_by_superuser(request: HttpRequest) -> bool:
 @login_not_required
 def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """Serve a file to anyone with its signature, which also replaces the login of LoginRequiredMiddleware."""
-    if _has_signature(request, name):
-        return _serve(request, name)
+    version = signed_version(name, request.GET.get("signature", ""))
+    if version is not None:
+        # First choose the content. If the file is replaced in between, its version has then changed, too.
+        response = _serve(request, name)
+        if needs_signature(name) and version != _signed_storage().version(name):
+            raise Http404("The file of this URL has been replaced.")
+        return response
     return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
 
 

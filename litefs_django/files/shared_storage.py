@@ -12,7 +12,7 @@ from django.utils.deconstruct import deconstructible
 from litefs_django import node
 from litefs_django.db import current_request
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import media_url, shared_reads, used_names
+from litefs_django.files import media_url, shared_reads, versions
 from litefs_django.files.signed_storage import SignedStorage, are_all_public
 
 
@@ -36,7 +36,7 @@ class SharedStorage(SignedStorage, FileSystemStorage):
     @property
     def _keeps_names(self) -> bool:
         """True if Django chooses the names. A site that allows overwriting expects the name that it has given."""
-        return self._is_plain or self._overwrites
+        return self._is_plain or bool(self._allow_overwrite)  # type: ignore[attr-defined]
 
     def url(self, name: str | None) -> str:
         return FileSystemStorage.url(self, name) if self._is_plain else super().url(name)
@@ -56,24 +56,11 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         return super().save(name, content, max_length)
 
     def exists(self, name: str) -> bool:
-        if shared_reads.find(self.path(name)) or super().exists(name):
-            return True
-        # A caller that finds no file often saves one under this name next. It may then get a deleted file's name.
-        used_names.expect_replacement(self._relative(name))
-        return False
+        return shared_reads.find(self.path(name)) is not None or super().exists(name)
 
     def delete(self, name: str) -> None:
         _stop_view_on_replica()
         super().delete(name)
-        used_names.expect_replacement(self._relative(name))
-
-    def is_name_available(self, name: str, max_length: int | None = None) -> bool:
-        if max_length and len(name) > max_length:
-            return False
-        if self._overwrites:
-            return True
-        # Not exists(), which would announce a replacement.
-        return not os.path.lexists(self.path(name)) and not (self.is_signed and self._is_retired(self._relative(name)))
 
     def has_file(self, name: str) -> bool:
         return os.path.isfile(self.path(name)) and name == self._relative(name)
@@ -81,12 +68,10 @@ class SharedStorage(SignedStorage, FileSystemStorage):
     def is_marked(self, name: str) -> bool:
         return os.path.exists(self.path(marker(name)))
 
-    def _is_replacement(self, name: str) -> bool:
-        return used_names.is_replacement(name, os.stat(self.path(marker(name))).st_mtime_ns)
-
-    @property
-    def _overwrites(self) -> bool:
-        return bool(self._allow_overwrite)  # type: ignore[attr-defined]
+    def version(self, name: str) -> int:
+        if "\0" in name:  # no file on a disk can have this name
+            return 0
+        return versions.read(self.location, self._relative(name))
 
     def _relative(self, name: str) -> str:
         return os.path.relpath(self.path(name), self.location)

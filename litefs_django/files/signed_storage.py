@@ -1,13 +1,17 @@
-"""The URLs and the names of a deployed site's uploads (DESIGN.md)."""
+"""The URLs and the names of a deployed site's uploads (DESIGN.md).
+
+/media/a/b.pdf?signature=wEvq...                        the first file with this name
+/media/a/b.pdf?signature=1799177964000000000.Zk3T...    a later one, with the version of the name
+"""
 
 from __future__ import annotations
 
 import os
 import posixpath
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import IO, Any
@@ -25,13 +29,13 @@ from django.utils.http import RFC3986_SUBDELIMS
 from django.utils.module_loading import import_string
 
 from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import media_url, thumbnails, used_names
+from litefs_django.files import media_url
 
 _SALT = "litefs_django.files"
 
 
 class SignedStorage(Storage):
-    """Signs the URLs of the storage that follows it in the base classes, and keeps their names from being used again.
+    """Signs the URLs of the storage that follows it in the base classes. Each URL opens only one file.
 
     A signature is valid for as long as SECRET_KEY or SECRET_KEY_FALLBACKS has its key: URLs end up in mails and texts.
     """
@@ -44,6 +48,10 @@ class SignedStorage(Storage):
         """Return True if a deleted file has had this name."""
         raise NotImplementedError
 
+    def version(self, name: str) -> int:
+        """Return a number that changes whenever the file with this name is deleted or replaced. It is 0 at first."""
+        raise NotImplementedError
+
     def _stored_name(self, given: str | os.PathLike[str]) -> str:
         """Return the name for each spelling that a disk accepts, such as a path. "." is the root."""
         root = os.path.abspath(settings.MEDIA_ROOT or "")
@@ -52,16 +60,15 @@ class SignedStorage(Storage):
             raise SuspiciousFileOperation(f"{given!r} is in {DELETED}, where the storage records deleted names.")
         return name
 
-    def _is_replacement(self, name: str) -> bool:
-        return used_names.is_replacement(name)
-
     def url(self, name: str | None) -> str:
         leaves_directory = ".." in str(name).split("/")  # a visitor may have chosen the end of the name
         name = _name_in_url(name)
         url = self.unsigned_url(name)
         if not name or leaves_directory or not needs_signature(name):
             return url
-        return f"{url}?signature={Signer(salt=_SALT).signature(name)}"
+        version = str(self.version(name) or "")
+        signature = Signer(salt=_SALT + version).signature(name)
+        return f"{url}?signature={version}.{signature}" if version else f"{url}?signature={signature}"
 
     def unsigned_url(self, name: str) -> str:
         if not hasattr(settings, "SITE_URLCONF"):
@@ -89,10 +96,7 @@ class SignedStorage(Storage):
         is_named_by_visitor = isinstance(content, UploadedFile) and content.name == posixpath.basename(name)
         if is_named_by_visitor and self.is_marked(name):
             name = self._with_suffix(name)
-        try:
-            return super().save(name, content, max_length)
-        finally:
-            used_names.expect_no_replacement()
+        return super().save(name, content, max_length)
 
     def get_available_name(self, name: str, max_length: int | None = None) -> str:
         """Shorten a long name like "Dr. Smith ... .pdf", too. Django cuts only the part before the first dot."""
@@ -104,12 +108,6 @@ class SignedStorage(Storage):
                 raise
         # The new name is just as long, so Django cuts it, and adds a random suffix.
         return super().get_available_name(str(path.with_stem(path.stem.replace(".", "_"))), max_length)
-
-    def _is_retired(self, name: str) -> bool:
-        """Return True if a deleted file has had this name, unless the site depends on using it again."""
-        if not needs_signature(name) or not self.is_marked(name) or self._is_replacement(name):
-            return False
-        return not any(fnmatchcase(name, pattern) for pattern in thumbnails.patterns())
 
     def _with_suffix(self, name: str) -> str:
         path = PurePosixPath(name)
@@ -154,11 +152,20 @@ def are_all_public() -> bool:
 
 
 def is_signed(name: str, signature: str) -> bool:
-    """Return True if the signature from a URL is valid for this name."""
+    """Return True if the signature from a URL is valid for any version of this name. This makes no query."""
+    return signed_version(name, signature) is not None
+
+
+def signed_version(name: str, signature: str) -> int | None:
+    """Return the version of the name for which the signature from a URL was made; None if it is not valid."""
+    # A template may append a second query, like "?v=2".
+    version, _, digest = signature.partition("?")[0].rpartition(".")
+    if not re.fullmatch("[0-9]{0,30}", version):
+        return None
     with suppress(BadSignature):
-        # A template may append a second query, like "?v=2".
-        return Signer(salt=_SALT).unsign(f"{name}:{signature.partition('?')[0]}") == name
-    return False
+        if Signer(salt=_SALT + version).unsign(f"{name}:{digest}") == name:
+            return int(version or 0)
+    return None
 
 
 def is_listed(name: str) -> bool:

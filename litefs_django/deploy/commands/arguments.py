@@ -53,12 +53,14 @@ _LOG_RANGE = (
     Option("--until", "The end.", "TIME"),
     Option("--lines", "Only the last N lines of each node. Default: 100, or all with --since.", "N"),
 )
-OPTIONS = (_DRY_RUN, *_DEPLOYING, _ON_NODE, *_LOG_RANGE)
+_AT = Option("--at", "A moment at which the files existed, like '2026-12-24 17:59:30'. Required.", "TIME")
+OPTIONS = (_DRY_RUN, *_DEPLOYING, _ON_NODE, *_LOG_RANGE, _AT)
 
 _ALIAS = Value("alias", "ALIAS", "A key of DATABASES. Default: default.", "?")
 _COMMAND = Value("command", "COMMAND", "The command, which gets all later arguments.", REMAINDER)
 _PATH = Value("path", "DIRECTORY", "A new directory. Default: replace this computer's data, and keep a copy.", "?")
 _NODE = Value("name", "NODE", "A name in MACHINES, like web2.")
+_FILES = Value("paths", "PATH", "A file or a directory, relative to manage.py, like media/invoices/17.pdf.", "+")
 _NODES = Value("names", "NODE", _NODE.help, "+")
 _MOMENT = Value(
     "moment",
@@ -72,6 +74,7 @@ SUBCOMMANDS = {
     "manage": Subcommand("Run a management command on the primary.", _COMMAND, options=[_ON_NODE]),
     "rollback": Subcommand("Return to the previous release. May unapply migrations.", options=_GOING_BACK),
     "restore": Subcommand("Return the site to a moment of its backup.", _MOMENT, options=_GOING_BACK),
+    "restore-files": Subcommand("Get deleted files back from the backup.", _FILES, options=[_AT]),
     "download": Subcommand("Get the databases and the uploads.", _PATH),
     "shrink": Subcommand("Return a database's unused space to the disks.", _ALIAS),
     "secret-key": Subcommand("Print the site's SECRET_KEY."),

@@ -146,6 +146,12 @@ def _restore(deployment: Deployment, /, *, moment: str, dry_run: bool, replace_s
         restore.run(replaces_secrets=replace_secrets)
 
 
+def _restore_files(deployment: Deployment, /, *, paths: list[str], at: str | None, **options: Any) -> None:
+    if not at:
+        raise CommandError("Add a moment at which the files existed, like --at '2026-12-24 17:59:30'.")
+    _exit_on_failure(managing.manage(deployment.cluster, ["litefs_files", "restore", f"--at={at}", "--", *paths]))
+
+
 def _download(deployment: Deployment, /, *, path: str, **options: Any) -> None:
     with deployment.locked("download"):
         if path:
@@ -199,6 +205,7 @@ FUNCTIONS: dict[str, Callable[..., None]] = {
     "manage": _manage,
     "rollback": _rollback,
     "restore": _restore,
+    "restore-files": _restore_files,
     "download": _download,
     "shrink": partial(_maintain, maintenance.shrink),
     "secret-key": getting_secrets.print_secret_key,

@@ -23,7 +23,7 @@ from django.db.models import Sum
 from django.db.models.functions import Length
 from django.utils.module_loading import import_string
 
-from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.db.handed_out.upload_names import DELETED, marker, version_mark
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA, SHARED_STORAGE
 from litefs_django.directories import copying
@@ -128,6 +128,7 @@ def _copy(store: Store, file: Any) -> None:
     name = _name_on_disk(file.name)
     created_ns = int(file.created.timestamp() * 1e9)
     entry = Entry(stat.S_IFREG | 0o644, file.size, modified=created_ns, changed=0, content=None)
+    version = version_mark(marker(name), 0)  # which the URLs of all uploads in the database have
     # That module can only be imported if its app is installed.
     open_file = import_string("litefs_django.files.storage.open_file")
     with tempfile.TemporaryFile() as copy:
@@ -135,9 +136,11 @@ def _copy(store: Store, file: Any) -> None:
             shutil.copyfileobj(content, copy)
         copy.seek(0)
         if hashlib.file_digest(copy, "sha256").digest() == copying.stored_digest(store, f"/{name}"):
+            if store.query(lambda tree: tree.name_version(marker(name))):
+                store.change("add_marks", [version])
             return
         try:
-            copying.put(store, name, copy, entry, replaces=ANY_FILE, mark="")
+            copying.put(store, name, copy, entry, replaces=ANY_FILE, mark=version)
         except (IsADirectoryError, NotADirectoryError) as error:
             raise DeployError(
                 f"The upload {name!r} cannot be moved: {error.strerror}. Remove what is in its way from MEDIA_ROOT, "

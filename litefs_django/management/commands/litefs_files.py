@@ -1,7 +1,7 @@
-"""`manage.py litefs_files ACTION`: import, export or clean up uploads.
+"""`manage.py litefs_files ACTION`: import, export, restore or clean up uploads.
 
 This module reads the arguments. The actions on a site's own uploads need the models of the optional app, so they are in
-files/actions.py. `export --from` works without that app.
+files/actions.py. `export --from` and `restore` work without that app.
 """
 
 from __future__ import annotations
@@ -41,6 +41,13 @@ class Command(BaseCommand):
             metavar="DIRECTORY",
             help="Default: MEDIA_ROOT. With -, read a tar archive from the standard input.",
         )
+        importing.add_argument("--into", metavar="PATH", help="Copy them to this path in any shared directory instead.")
+        restoring = actions.add_parser("restore", help="Copy deleted files of shared directories from the backup.")
+        restoring.add_argument("paths", nargs="+", metavar="PATH", help="A file or a directory, like media/a.pdf.")
+        restoring.add_argument(
+            "--at", required=True, metavar="TIME", help="A moment at which it existed, like '2026-12-24 17:59:30'."
+        )
+        actions.add_parser("versions", help="Print the versions that signed URLs have, as JSON.")
         exporting = actions.add_parser("export", help="Copy all files into a directory.")
         exporting.add_argument("directory", metavar="DIRECTORY")
         exporting.add_argument(
@@ -67,6 +74,10 @@ class Command(BaseCommand):
             refuse_windows()
             self._unpack(options["file"], Path(options["directory"]), verbosity)
             return
+        if action == "restore":
+            refuse_windows()
+            self._restore(options["paths"], options["at"], verbosity)
+            return
         if not apps.is_installed("litefs_django.files"):
             raise CommandError(
                 f'`litefs_files {action}` needs "litefs_django.files" in INSTALLED_APPS. For a deployed site, run '
@@ -75,11 +86,29 @@ class Command(BaseCommand):
         actions = import_string("litefs_django.files.actions.Actions")(self.stdout, self.stderr, verbosity)
         if action == "unused":
             actions.find_unused(delete=options["delete"], keep=options["keep"])
+        elif action == "versions":
+            actions.print_versions()
         elif action == "export":
             actions.export_files(Path(options["directory"]))
         else:
             with _as_directory(options["directory"]) as directory:
-                actions.import_files(directory)
+                actions.import_files(directory, options["into"])
+
+    def _restore(self, paths: list[str], at: str, verbosity: int) -> None:
+        from litefs_django.management import restored_files  # needs Linux
+
+        def report(line: str) -> None:
+            if verbosity > 0:
+                self.stdout.write(line)
+                self.stdout.flush()
+
+        with command_errors("Run the command again to continue."):
+            result = restored_files.restore(paths, at, report)
+        for path, reason in result.failures.items():
+            self.stderr.write(f"Cannot restore {path!r}: {reason}.")
+        report(f"Restored {result.copied} files. {result.present} were still there.")
+        if result.failures:
+            raise CommandError(f"{len(result.failures)} files were not restored. Nothing was overwritten.")
 
     def _unpack(self, file: Path, directory: Path, verbosity: int) -> None:
         """Write the shared directories in a copy of their database into a new directory."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
@@ -23,17 +24,18 @@ DEPLOYED = {
     "LITEFS_SHARES_MEDIA_ROOT": True,
 }
 START = """
-    import os
+    import asyncio, os, time
+    from django.core.management import call_command
+    from django.utils import timezone
     from django.core.files.base import ContentFile
     from django.core.files.storage import default_storage as storage
-    from django.core.signals import request_started
     from tests.unit.files.deployed_site import download
 """
 
 
 @pytest.fixture
-def site(make_cluster: MakeCluster) -> Node:
-    cluster = make_cluster(1, server="gunicorn", shares_media=True, django=DEPLOYED)
+def site(make_cluster: MakeCluster, tmp_path: Path) -> Node:
+    cluster = make_cluster(1, server="gunicorn", shares_media=True, django=DEPLOYED, BACKUP=f"file://{tmp_path}/backup")
     (node,) = cluster.nodes
     node.litefs["SHARED_DIRECTORIES"] = {MEDIA: str(node.media)}
     cluster.start()
@@ -50,17 +52,29 @@ def test_a_url_opens_one_file(site: Node) -> None:
         assert (download(url), download("/media/a/scan.pdf")) == (b"first", 403)
         assert download(storage.url(storage.save("public/b", ContentFile(b"b")))) == download("/media/public/b") == b"b"
 
-        os.remove(storage.path("a/scan.pdf"))
-        assert storage.save("a/scan.pdf", ContentFile(b"replaced")) == "a/scan.pdf"
-        assert download(url) == b"replaced"
+        def overwrite(path):
+            open(path, "wb").close()
 
-        for remove in (os.remove, lambda path: os.rename(path, f"{path}.old"), storage.delete):
-            name = storage.save("a/other.pdf", ContentFile(b"of one visitor"))
-            url = storage.url(name)
-            remove(storage.path(name))
-            request_started.send(None)
-            assert storage.save(name, ContentFile(b"of another")) != name
-            assert download(url) == 404
+        for remove in (os.remove, lambda path: os.rename(path, f"{path}.old"), storage.delete, overwrite):
+            remove(storage.path("a/scan.pdf"))
+            early = storage.url("a/scan.pdf")
+            with storage.open("a/scan.pdf", "wb") as file:
+                file.write(b"of another")
+            assert (download(url), download(early)) == (404, b"of another"), remove
+            url = storage.url("a/scan.pdf")
+
+        async def in_async_code():
+            return storage.url("a/scan.pdf")
+
+        assert asyncio.run(in_async_code()) == url
+
+        time.sleep(1.1)
+        moment = timezone.localtime().isoformat(" ", "seconds")
+        time.sleep(1)
+        storage.delete("a/scan.pdf")
+        storage.save("a/newer.pdf", ContentFile(b"newer"))
+        call_command("litefs_files", "restore", storage.path("a"), at=moment)
+        assert (download(url), storage.exists("a/newer.pdf")) == (b"of another", True)
     """
     run(site, code)
 
@@ -81,10 +95,12 @@ def test_the_move_can_be_repeated_and_keeps_each_url(site: Node) -> None:
         assert [move_uploads() for _ in range(2)] == [1, 0]
         assert check_uploads() is None
         assert [download(storage.url(name)) for name in ("a/kept", "a/deleted")] == [b"kept", 404]
-        assert storage.save("a/deleted", ContentFile(b"of another")) != "a/deleted"
+        urls = [storage.url(name) for name in ("a/kept", "a/deleted")]
+        storage.save("a/deleted", ContentFile(b"of another"))
+        assert download(urls[1]) == 404
 
         DatabaseStorage().save("a/kept", ContentFile(b"from a backup"))
         assert move_uploads() == 1
-        assert download(storage.url("a/kept")) == b"from a backup"
+        assert download(urls[0]) == b"from a backup"
     """
     run(site, code)

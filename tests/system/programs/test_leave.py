@@ -125,8 +125,12 @@ review = Review.objects.create(file=ContentFile(INVOICE, "März.pdf"), duration=
 review.readers.add(User.objects.get())
 for name in ("avatars/a b.png", "deleted.txt"):
     default_storage.save(name, ContentFile(b"small"))
+deleted = default_storage.url("deleted.txt")
 default_storage.delete("deleted.txt")
-links = [review.file.url, default_storage.url("avatars/a b.png"), default_storage.url("deleted.txt")]
+links = [review.file.url, default_storage.url("avatars/a b.png"), deleted]
+for content in (b"first", b"second"):
+    default_storage.delete("replaced.txt")
+    links.append(default_storage.url(default_storage.save("replaced.txt", ContentFile(content))))
 Article.objects.create(text="".join(f'<a href="{link}">' for link in links))
 Article.objects.create(pk=70).delete()
 caches["shared"].set("visits", 7, 3600)
@@ -137,12 +141,14 @@ echo("waiting")
 echo.schedule(("later",), delay=3600)
 """
 CHECK_LINKS = """
-signed, public, deleted = Article.objects.get(pk=2).text.split('"')[1::2]
+signed, public, deleted, first, second = Article.objects.get(pk=2).text.split('"')[1::2]
 unsigned = signed.partition("?")[0]
 assert get(signed) == get(signed + "?v=2") == INVOICE
 assert get(Review.objects.get().file.url) == INVOICE
 assert get(public) == b"small"
 assert get(deleted) == 404
+assert get(first) in (403, 404)
+assert get(second) == get(default_storage.url("replaced.txt")) == b"second"
 assert get(unsigned) == get(signed + "x") == 403
 assert get(unsigned.replace("/media/", "/media/avatars/../")) == 404
 assert get(unsigned, Session.objects.get().pk) == INVOICE
@@ -234,7 +240,9 @@ def move_to_sqlite(node: Node, project: Project) -> None:
         node.succeed(*shlex.split(line.removeprefix("mysite-manage ")))
     project.run(code_after(PAGE, "litefs_django from each database:"))
     project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
-    project.append("site_urls.py", code_after(PAGE, "`urls.py` instead:"))
+    (project.data / "versions.json").write_text(node.succeed("litefs_files", "versions"))
+    project.append("site_settings.py", code_after(PAGE, "the versions to the settings:"))
+    project.append("site_urls.py", code_after(PAGE, "to the end of `urls.py`:"))
     project.append("signed_storage.py", code_after(PAGE, "as `signed_storage.py`:"))
     project.append("site_settings.py", code_after(PAGE, "the default storage:"))
     project.append("site_settings.py", code_after(PAGE, "is not atomic:"))

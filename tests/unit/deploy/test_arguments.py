@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, call_command, load_command_class
 
-from litefs_django.deploy.commands import dispatch
+from litefs_django.deploy.commands import dispatch, managing
 from litefs_django.deploy.commands.arguments import SUBCOMMANDS, refuse_foreign_options
 from litefs_django.management.commands.litefs_deploy import Command
 
@@ -33,6 +34,7 @@ def parse(line: str, **options: Any) -> Any:
         ("manage --node web2 status", {"command": ["status"], "node": "web2"}),
         ("manage -- check", {"command": ["check"]}),
         ("restore 17:59", {"moment": "17:59"}),
+        ("restore-files media/a data --at 17:59", {"paths": ["media/a", "data"], "at": "17:59"}),
         ("download", {"path": ""}),
         ("download logs", {"path": "logs"}),
         ("remove web2 web3", {"names": ["web2", "web3"]}),
@@ -62,6 +64,17 @@ def test_a_subcommand_and_its_values(line: str, values: dict[str, Any]) -> None:
 def test_bad_input(line: str, refusal: str) -> None:
     with pytest.raises(CommandError, match=re.escape(refusal)):
         parse(line)
+
+
+def test_files_are_restored_on_the_primary(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(managing, "manage", manage := Mock(return_value=0))
+    restore_files = dispatch.FUNCTIONS["restore-files"]
+    with pytest.raises(CommandError, match="Add a moment"):
+        restore_files(Mock(), **parse("restore-files media/a"))
+    restore_files(Mock(), **parse("restore-files media/a --at 17:59"))
+    command, *arguments = manage.call_args.args[1]
+    parsed = load_command_class("litefs_django", command).create_parser("", command).parse_args(arguments)
+    assert (parsed.action, parsed.paths, parsed.at) == ("restore", ["media/a"], "17:59")
 
 
 def test_each_subcommand_has_a_function() -> None:

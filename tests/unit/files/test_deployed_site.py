@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from io import StringIO
@@ -25,7 +26,7 @@ from django.db.models.fields.files import FieldFile, FileField
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import actions, thumbnails
+from litefs_django.files import actions, deployed_views
 from litefs_django.files.deployed_views import uploaded_file
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.signed_storage import is_signed
@@ -46,12 +47,12 @@ def save(name: str, content: bytes = b"text") -> str:
 
 
 def delete(name: str) -> None:
-    """Delete a file, and leave the marker that a shared directory shows for its name."""
+    """Delete a file, and leave the marker and the version that a shared directory shows for its name."""
     storage.delete(name)
     path = Path(storage.path(marker(name)))
     path.parent.mkdir(exist_ok=True)
     path.touch()
-    os.utime(path, (0, 0))  # not in this request
+    os.utime(path, ns=(0, time.time_ns()))
 
 
 def test_an_invalid_form_signs_no_imported_file() -> None:
@@ -70,27 +71,60 @@ def test_a_new_thumbnail_is_signed() -> None:
     assert download(thumbnail.url) == b"small"
 
 
-def test_a_later_request_does_not_get_a_deleted_name() -> None:
-    url = storage.url(save("a/scan.pdf"))
-    delete("a/scan.pdf")
+def test_a_url_opens_no_later_file_of_its_name() -> None:
+    urls = []
+    for content in (b"1", b"2", b"3"):
+        if urls:
+            delete("a/scan.pdf")
+        urls.append(storage.url("a/scan.pdf"))  # before the file exists
+        assert save("a/scan.pdf", content) == "a/scan.pdf"
+        assert [download(url) for url in urls] == [*[404] * (len(urls) - 1), content]
+    assert download(f"{urls[-1]}?v=2") == b"3"
+    assert download(urls[0].replace("a/", "a//")) == 403
+
+
+def test_a_version_cannot_be_exchanged() -> None:
+    first = storage.url(save("a/b"))
+    delete("a/b")
+    second = storage.url(save("a/b"))
+    version = str(storage.version("a/b"))
+    forged = [first.replace("=", f"={version}."), second.replace(f"{version}.", ""), second.replace(version, "x")]
+    assert [download(url) for url in forged] == [403, 403, 403]
+
+
+def test_a_file_that_is_replaced_during_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    url = storage.url(save("a/b"))
+    serve = deployed_views.serve_from_disk
+
+    def replace_first(*arguments: Any) -> Any:
+        delete("a/b")
+        save("a/b", b"of another")
+        return serve(*arguments)
+
+    monkeypatch.setattr(deployed_views, "serve_from_disk", replace_first)
     assert download(url) == 404
-    assert download(storage.url(save("a/scan.pdf", b"new"))) == b"new"
-    assert download(url) == 404
+
+
+def test_a_link_opens_only_the_present_target() -> None:
+    Path(storage.path(save("a/b"))).with_name("link").symlink_to("b")
+    url = storage.url("a/link")
+    assert download(url) == b"text"
+    delete("a/b")
+    save("a/b", b"of another")
+    assert (download(url), download(storage.url("a/link"))) == (404, b"of another")
+
+
+def test_a_file_that_has_become_public_ignores_its_version() -> None:
+    url = storage.url(save("a/b"))
+    delete("a/b")
+    save("a/b", b"new")
+    with override_settings(LITEFS_DEPLOY={"PUBLIC_UPLOADS": ["a/"]}):
+        assert download(url) == b"new"
 
 
 def test_a_visitor_never_chooses_a_deleted_name() -> None:
     delete(save("a/scan.pdf"))
     assert storage.save("a/scan.pdf", SimpleUploadedFile("scan.pdf", b"")) != "a/scan.pdf"
-
-
-def test_code_can_replace_its_own_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thumbnails, "patterns", lambda: ["CACHE/*"])
-    for name in ("public/a", "CACHE/a", "missing", "replaced"):
-        delete(save(name))
-    assert save("replaced") == "replaced"
-    assert not storage.exists("missing")
-    for name in ("missing", "public/a", "CACHE/a"):
-        assert save(name) == name
 
 
 def test_an_upload_that_is_lost_without_a_trace() -> None:

@@ -245,3 +245,13 @@ def test_export_from_another_file(tmp_path: Path, content: bytes, error: str) ->
     (tmp_path / "db.sqlite3").write_bytes(content)
     with pytest.raises(CommandError, match=error):
         run("--skip-checks", "export", str(tmp_path / "files"), f"--from={tmp_path}/db.sqlite3")
+
+
+def test_import_into_another_shared_directory(tmp_path: Path) -> None:
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/a.txt").write_bytes(b"a")
+    with override_settings(LITEFS={"SHARED_DIRECTORIES": {"assets": tmp_path / "assets"}}):
+        run("import", "--into", str(tmp_path / "assets/b"), str(tmp_path / "old"))
+        with pytest.raises(CommandError, match="is in no shared directory"):
+            run("import", "--into", str(tmp_path / "local"), str(tmp_path / "old"))
+    assert (tmp_path / "assets/b/a.txt").read_bytes() == b"a"
