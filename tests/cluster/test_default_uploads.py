@@ -1,0 +1,26 @@
+"""Nodes with a MEDIA_ROOT and without SHARED_DIRECTORIES."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.fixtures import MakeCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
+
+
+def test_the_files_of_all_nodes_are_shared(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(server="gunicorn")
+    for node in cluster.nodes:
+        node.django["MEDIA_ROOT"] = str(node.media)
+        node.media.mkdir(exist_ok=True)
+        (node.media / node.name).write_text("own")
+        (node.media / "same.txt").write_text("same")
+        (node.media / "different.txt").write_text(node.name)
+    cluster.start()
+    names = sorted(node.name for node in cluster.nodes)
+    (cluster.replica.media / "new").write_text("new")
+    for node in cluster.nodes:
+        node.wait_for(lambda node=node: len(list(node.media.iterdir())) == 8, "it has all files")  # type: ignore[misc]
+        assert sorted(path.read_text() for path in node.media.glob("different*.txt")) == names
+        assert [(node.media / name).read_text() for name in (*names, "same.txt")] == ["own", "own", "own", "same"]
