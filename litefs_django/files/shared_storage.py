@@ -68,10 +68,11 @@ class SharedStorage(SignedStorage, FileSystemStorage):
     def is_marked(self, name: str) -> bool:
         return os.path.exists(self.path(marker(name)))
 
-    def version(self, name: str) -> int:
+    def version(self, name: str, *, is_cached: bool = False) -> int:
         if "\0" in name:  # no file on a disk can have this name
             return 0
-        return versions.read(self.location, self._relative(name))
+        read = versions.read_cached if is_cached else versions.read
+        return read(self.location, self._relative(name))
 
     def _relative(self, name: str) -> str:
         return os.path.relpath(self.path(name), self.location)

@@ -48,8 +48,11 @@ class SignedStorage(Storage):
         """Return True if a deleted file has had this name."""
         raise NotImplementedError
 
-    def version(self, name: str) -> int:
-        """Return a number that changes whenever the file with this name is deleted or replaced. It is 0 at first."""
+    def version(self, name: str, *, is_cached: bool = False) -> int:
+        """Return a number that changes whenever the file with this name is deleted or replaced. It is 0 at first.
+
+        A cached one may lack a change that is being committed, so it must not decide about access.
+        """
         raise NotImplementedError
 
     def _stored_name(self, given: str | os.PathLike[str]) -> str:
@@ -66,7 +69,7 @@ class SignedStorage(Storage):
         url = self.unsigned_url(name)
         if not name or leaves_directory or not needs_signature(name):
             return url
-        version = str(self.version(name) or "")
+        version = str(self.version(name, is_cached=True) or "")
         signature = Signer(salt=_SALT + version).signature(name)
         return f"{url}?signature={version}.{signature}" if version else f"{url}?signature={signature}"
 

@@ -5,41 +5,86 @@ from __future__ import annotations
 import errno
 import os
 from contextlib import suppress
+from functools import lru_cache
 
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 
 from litefs_django import conf, node
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.errors import MountError
 from litefs_django.db import current_request
 from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.directories import database
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Tree
+
+_CACHED_NAMES = 2000
+
+# The positions of the site's databases when this replica last had the files of all its rows.
+_caught_up_at: list[object] = []
 
 
 def read(root: str, name: str) -> int:
     """Return the version of a normalized name in the directory `root`; 0 if it has had only one file. Raise OSError."""
-    store = _find_store(root)
-    if store is not None:
-        # Async code may use a disk, but no database.
-        with suppress(SynchronousOnlyOperation), current_request.without_forwarding():
-            version = store.query(lambda tree: _of_plain_file(tree, name))
-            if version is not None and node.is_primary():
-                return version
-            if version is not None:
-                # Only the mount waits for changes that this node lacks. But it is missing while its process restarts.
-                with suppress(OSError):
-                    return max(version, _through_mount(root, name))
-                return version
-    # A link shows another file when its target is replaced.
-    target = os.path.relpath(os.path.realpath(os.path.join(root, name)), os.path.realpath(root))
-    return sum(_through_mount(root, each) for each in {name, target})
+    directory = _find_directory(root)
+    version = None
+    if directory is not None:
+        with suppress(SynchronousOnlyOperation):  # async code may use a disk, but no database
+            version = _query(directory, name)
+    if version is None:
+        return _with_target(root, name)
+    if node.is_primary():
+        return version
+    # Only the mount has the changes that this replica lacks. But it does not answer while its process restarts.
+    with suppress(OSError):
+        return max(version, _through_mount(root, name))
+    return version
 
 
-def _find_store(root: str) -> Store | None:
+def read_cached(root: str, name: str) -> int:
+    """Like `read`, but faster for a page with many URLs. The result may lack a change that is being committed."""
+    directory = _find_directory(root)
+    if directory is not None:
+        settings = conf.get_settings()
+        mount = LiteFSMount(settings.mount_path, settings.run_path)
+        with suppress(SynchronousOnlyOperation, MountError):
+            if node.is_primary() or _catch_up(mount, root):
+                version = _query_once(directory, name, mount.position(database.NAME))
+                return _with_target(root, name) if version is None else version
+    return read(root, name)
+
+
+def _catch_up(mount: LiteFSMount, root: str) -> bool:
+    """Return True if this replica's database has the files of all its rows. The mount waits for them."""
+    global _caught_up_at
+    settings = conf.get_settings()
+    positions: list[object] = [mount.position(entry.name) for entry in settings.databases]
+    if positions != _caught_up_at:
+        try:
+            _through_mount(root, "")
+        except OSError:
+            return False
+        _caught_up_at = positions
+    return not shared_mounts.backlog_txid(settings.run_path)
+
+
+def _find_directory(root: str) -> str | None:
     if not apps.ready or not conf.is_enabled():
         return None
-    directories = conf.get_settings().shared_directories
-    return next((Store(name) for name, path in directories if os.fspath(path) == root), None)
+    return next((name for name, path in conf.get_settings().shared_directories if os.fspath(path) == root), None)
+
+
+@lru_cache(maxsize=_CACHED_NAMES)
+def _query_once(directory: str, name: str, position: object) -> int | None:
+    """`position` is only a key of the cache."""
+    return _query(directory, name)
+
+
+def _query(directory: str, name: str) -> int | None:
+    with current_request.without_forwarding():  # no view runs twice because of a file
+        return Store(directory).query(lambda tree: _of_plain_file(tree, name))
 
 
 def _of_plain_file(tree: Tree, name: str) -> int | None:
@@ -48,6 +93,12 @@ def _of_plain_file(tree: Tree, name: str) -> int | None:
     if entry is None or not entry.is_file:
         return None
     return tree.name_version(marker(name)) or 0
+
+
+def _with_target(root: str, name: str) -> int:
+    """Ask the mount. A link shows another file when its target is replaced, so both versions count."""
+    target = os.path.relpath(os.path.realpath(os.path.join(root, name)), os.path.realpath(root))
+    return sum(_through_mount(root, each) for each in {name, target})
 
 
 def _through_mount(root: str, name: str) -> int:

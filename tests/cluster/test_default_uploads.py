@@ -13,7 +13,7 @@ def test_the_files_of_all_nodes_are_shared(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(server="gunicorn")
     for node in cluster.nodes:
         node.django["MEDIA_ROOT"] = str(node.media)
-        node.media.mkdir(exist_ok=True)
+        node.media.mkdir(parents=True)
         (node.media / node.name).write_text("own")
         (node.media / "same.txt").write_text("same")
         (node.media / "different.txt").write_text(node.name)
