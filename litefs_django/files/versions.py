@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from contextlib import suppress
 from functools import lru_cache
 
@@ -13,6 +14,8 @@ from django.core.exceptions import SynchronousOnlyOperation
 from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import has_file
 from litefs_django._litefs.errors import MountError
 from litefs_django.db import current_request
 from litefs_django.db.handed_out.upload_names import marker
@@ -21,9 +24,12 @@ from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Tree
 
 _CACHED_NAMES = 2000
+_KEEP_POSITION = 1.0  # seconds; after a failover, a TXID can belong to another transaction
 
+# The last position that was read for each database, and the time.monotonic() at which it expires.
+_positions: dict[str, tuple[Position, float]] = {}
 # The positions of the site's databases when this replica last had the files of all its rows.
-_caught_up_at: list[object] = []
+_caught_up_at: list[Position | None] = []
 
 
 def read(root: str, name: str) -> int:
@@ -47,20 +53,32 @@ def read_cached(root: str, name: str) -> int:
     """Like `read`, but faster for a page with many URLs. The result may lack a change that is being committed."""
     directory = _find_directory(root)
     if directory is not None:
-        settings = conf.get_settings()
-        mount = LiteFSMount(settings.mount_path, settings.run_path)
         with suppress(SynchronousOnlyOperation, MountError):
-            if node.is_primary() or _catch_up(mount, root):
-                version = _query_once(directory, name, mount.position(database.NAME))
+            if node.is_primary() or _catch_up(root):
+                version = _query_once(directory, name, _position(database.NAME))
                 return _with_target(root, name) if version is None else version
     return read(root, name)
 
 
-def _catch_up(mount: LiteFSMount, root: str) -> bool:
+def _position(name: str) -> Position | None:
+    """Return a database's position. Asking LiteFS takes as long as a query, so first look for a newer transaction."""
+    settings = conf.get_settings()
+    position, expires = _positions.get(name, (None, 0.0))
+    if position is not None and time.monotonic() < expires:
+        is_stored = has_file(settings.data_path, name, position.txid)
+        if is_stored and not has_file(settings.data_path, name, position.txid + 1):
+            return position
+    position = LiteFSMount(settings.mount_path, settings.run_path).position(name)
+    if position is not None:
+        _positions[name] = (position, time.monotonic() + _KEEP_POSITION)
+    return position
+
+
+def _catch_up(root: str) -> bool:
     """Return True if this replica's database has the files of all its rows. The mount waits for them."""
     global _caught_up_at
     settings = conf.get_settings()
-    positions: list[object] = [mount.position(entry.name) for entry in settings.databases]
+    positions = [_position(entry.name) for entry in settings.databases]
     if positions != _caught_up_at:
         try:
             _through_mount(root, "")
@@ -77,7 +95,7 @@ def _find_directory(root: str) -> str | None:
 
 
 @lru_cache(maxsize=_CACHED_NAMES)
-def _query_once(directory: str, name: str, position: object) -> int | None:
+def _query_once(directory: str, name: str, position: Position | None) -> int | None:
     """`position` is only a key of the cache."""
     return _query(directory, name)
 

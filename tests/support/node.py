@@ -172,7 +172,8 @@ class Node(Processes, Endpoint):
         litefs.unlock_database(DATABASE, 1)
 
     def unmount(self) -> None:
-        for path in (self.mount, *map(Path, self.litefs.get("SHARED_DIRECTORIES", {}).values())):
+        shared = [*self.litefs.get("SHARED_DIRECTORIES", {}).values(), self.django.get("MEDIA_ROOT")]
+        for path in (self.mount, *map(Path, filter(None, shared))):
             while str(path) in mount_points():
                 unmount(path)
             if path != self.mount:

@@ -240,7 +240,7 @@ def move_to_sqlite(node: Node, project: Project) -> None:
         node.succeed(*shlex.split(line.removeprefix("mysite-manage ")))
     project.run(code_after(PAGE, "litefs_django from each database:"))
     project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
-    (project.data / "versions.json").write_text(node.succeed("litefs_files", "versions"))
+    (project.data / "versions.json").write_text(node.succeed("litefs_files", "--skip-checks", "versions"))
     project.append("site_settings.py", code_after(PAGE, "the versions to the settings:"))
     project.append("site_urls.py", code_after(PAGE, "to the end of `urls.py`:"))
     project.append("signed_storage.py", code_after(PAGE, "as `signed_storage.py`:"))
@@ -288,4 +288,4 @@ def test_deploy_commands_parse() -> None:
     lines = [line for line in PAGE.splitlines() if line.startswith("python manage.py litefs_deploy")]
     parsed = [parser.parse_args(shlex.split(line, comments=True)[3:]) for line in lines]
     actions = [options.subcommand for options in parsed]
-    assert actions == ["stop", "stop", "status", "download", "secret-key"]
+    assert actions == ["stop", "stop", "status", "download", "manage", "secret-key"]
