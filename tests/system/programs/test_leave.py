@@ -129,8 +129,8 @@ deleted = default_storage.url("deleted.txt")
 default_storage.delete("deleted.txt")
 links = [review.file.url, default_storage.url("avatars/a b.png"), deleted]
 for content in (b"first", b"second"):
-    default_storage.delete("replaced.txt")
-    links.append(default_storage.url(default_storage.save("replaced.txt", ContentFile(content))))
+    default_storage.delete("invoices/replaced.txt")
+    links.append(default_storage.url(default_storage.save("invoices/replaced.txt", ContentFile(content))))
 Article.objects.create(text="".join(f'<a href="{link}">' for link in links))
 Article.objects.create(pk=70).delete()
 caches["shared"].set("visits", 7, 3600)
@@ -148,7 +148,7 @@ assert get(Review.objects.get().file.url) == INVOICE
 assert get(public) == b"small"
 assert get(deleted) == 404
 assert get(first) in (403, 404)
-assert get(second) == get(default_storage.url("replaced.txt")) == b"second"
+assert get(second) == get(default_storage.url("invoices/replaced.txt")) == b"second"
 assert get(unsigned) == get(signed + "x") == 403
 assert get(unsigned.replace("/media/", "/media/avatars/../")) == 404
 assert get(unsigned, Session.objects.get().pk) == INVOICE
