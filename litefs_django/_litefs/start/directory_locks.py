@@ -28,7 +28,10 @@ _SHARED_TIMEOUT = 1.0  # the same for a shared directory
 _FILES = {
     "DATA_PATH": (
         "dbs",
-        re.compile(r"\.?alerts\.json.*|bin|brought-\w+|clusterid|damaged|replaced|raft|tmp|unreplicated|lost\+found"),
+        re.compile(
+            r"\.?alerts\.json.*|bin|brought-\w+|clusterid|damaged|interrupted|replaced|raft|tmp|unreplicated"
+            r"|lost\+found"
+        ),
     ),
     "RUN_PATH": (
         "node.json",

@@ -980,8 +980,11 @@ restart_machine() {
 
 hold_workers() {
     touch "$DEPLOY/hold-workers"
-    as_site flock --wait 60 "$RUN/workers" true ||
-        fail "A scheduled command has been running for a minute. Deploy again when it has ended."
+    until as_site flock --wait 60 "$RUN/workers" true; do
+        # The workers give a running task ten minutes (on_machine/workers.py).
+        [[ -e $RUN/finishing_tasks && $SECONDS -lt 700 ]] ||
+            fail "A scheduled command has been running for a minute. Deploy again when it has ended."
+    done
 }
 
 hold_requests() {

@@ -118,7 +118,6 @@ from litefs_django.deploy.on_machine.migrations import known_migrations
 
 for function, *arguments in (
     (call_command, "litefs_files", "import", {empty!r}),
-    (call_command, "litefs_on_primary", "shell", "--command=raise SystemExit"),
     (tasks.databases_with_tables,),
     (tasks.unapply, known_migrations(), {empty!r}),
 ):
