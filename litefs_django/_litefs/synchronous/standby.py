@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
 
@@ -97,7 +97,7 @@ class Standby:
     member: LocalMember
     confirmations: Confirmations
     update: Callable[[InSync], Awaitable[bool]]  # proposes a record, and returns True once it is valid
-    confirm_start: Callable[[StartPositions], Awaitable[None]]  # proposes ConfirmStart
+    confirm_start: Callable[[StartPositions], Coroutine[None, None, None]]  # proposes ConfirmStart
     read_positions: Callable[[], Positions | None]  # of this node; None if LiteFS does not answer
     lag: Callable[[str], float]  # returns how many seconds LiteFS on a node is behind
 

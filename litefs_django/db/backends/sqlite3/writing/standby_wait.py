@@ -109,13 +109,13 @@ class UnconfirmedReads:
 
     # If True, a failure does not end the wait before the cluster has decided (outcome_wait.py).
     awaits_outcome = False
+    _outcome: OutcomeWait | None = None  # after a failure
 
     def __init__(self, database_file: DatabaseFile, received: ReceivedFile, wal_index: WalIndex | None = None) -> None:
         self.database_file = database_file
         self._received = received
         self._grant = received.grant()
         self._grant_id = received.grant_id()
-        self._outcome: OutcomeWait | None = None  # after a failure
         self._wal_index = wal_index  # until the first check
         self._guess: _Guess | None = None
         self._first_txid: int | None = None  # the last transaction at the first check
@@ -142,7 +142,8 @@ class UnconfirmedReads:
         """Return True once a later primary has confirmed them. Raise `failure` if none will, or not in time."""
         if not self.awaits_outcome or self.txid is None:
             raise failure
-        self._outcome = self._outcome or OutcomeWait(self.database_file, self._grant_id, self.txid)
+        if self._outcome is None:
+            self._outcome = OutcomeWait(self.database_file, self._grant_id, self.txid)
         with suppress(Undecided):
             is_saved = self._outcome.is_saved()
             if is_saved is not False:
