@@ -27,6 +27,7 @@ from tests.support.markdown import code_after
 from tests.support.node import Node
 from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
+from tests.unit.directories.conftest import write_version_1
 
 SITE = {"server": "gunicorn", "shares_media": True}
 
@@ -207,6 +208,35 @@ def test_the_manual_gets_one_upload_back(start_cluster: MakeCluster, tmp_path: P
     output = subprocess.check_output(["sh", "-ec", recipe], cwd=tmp_path, env=node.variables(), text=True)
     assert "litefs_import" not in output, "that would replace all uploads"
     assert {it.name: it.read_text() for it in node.media.glob("invoices/*")} == {"17.pdf": "17.pdf", "18.pdf": "newer"}
+
+
+@pytest.mark.exhaustive
+def test_backups_with_version_1_and_with_links(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "backup").mkdir()
+    (node,) = start_cluster(1, BACKUP=f"file://{tmp_path}/backup", **SITE).nodes
+
+    def pass_moment() -> str:
+        moment = int(time.time()) + 1
+        node.wait_for(lambda: time.time() > moment + 1, "the second has passed")
+        return time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(moment))
+
+    def restore(moment: str) -> None:
+        for name in ("db.sqlite3", NAME):
+            wait_until_stored(node, name)
+        assert node.stop() == 0
+        node.data.rename(tmp_path / moment)
+        node.start_and_wait("--restore", moment)
+
+    node.succeed("litefs_import", "--noinput", NAME, str(write_version_1(tmp_path / "export", "media")))
+    old = pass_moment()
+    (node.media / "ü/d/a").write_text("newer")
+    restore(old)
+    assert read(node.media / "ü/d/a") == "old"
+    (node.media / "ü/link").symlink_to(node.media / "ü/d/a")
+    linked = pass_moment()
+    (node.media / "ü/link").unlink()
+    restore(linked)
+    assert (node.media / "ü/link").readlink() == node.media / "ü/d/a"
 
 
 @pytest.mark.exhaustive

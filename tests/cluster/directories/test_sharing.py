@@ -9,6 +9,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ from tests.support.cluster import Cluster
 from tests.support.node import Node
 from tests.support.pages import POSITION_SIGNER
 from tests.support.visitor import Visitor
+from tests.unit.directories.conftest import write_version_1
 
 
 def seen(nodes: Cluster, name: str) -> list[bytes | None]:
@@ -338,6 +340,49 @@ def test_what_a_shared_directory_lacks(nodes: Cluster) -> None:
     exchange = 2
     assert ctypes.CDLL(None).renameat2(0, bytes(first), 0, bytes(second), exchange) == -1
     assert [path.read_text() for path in paths] == ["a", "b"]
+    with raises_errno(errno.EOPNOTSUPP):
+        os.open(first.parent, os.O_TMPFILE | os.O_WRONLY)
+    with tempfile.TemporaryFile(dir=first.parent) as file:
+        assert ctypes.CDLL(None).fallocate64(file.fileno(), 0, ctypes.c_int64(0), ctypes.c_int64(9)) == -1
+        os.posix_fallocate(file.fileno(), 0, 9)
+        assert file.read() == bytes(9)
+    assert len({entry.inode() for entry in os.scandir(first.parent)}) == 1
+
+
+@pytest.mark.slow
+def test_links_work_on_each_node_and_publish_nothing_outside(nodes: Cluster, tmp_path: Path) -> None:
+    media = nodes.replica.media
+    (tmp_path / "secret").write_text("secret")
+    (media / "d").mkdir()
+    (media / "d/a").write_text("upload")
+    links = {"inner": media / "d/a", "outer": tmp_path / "secret", "d/up": "..", "d/sibling": "../d/a"}
+    for name, target in links.items():
+        (media / name).symlink_to(str(target))
+    assert seen(nodes, "outer") == [b"secret"] * 3
+    for node in nodes.nodes:
+        assert (node.media / "inner").readlink() == node.media / "d/a"
+        assert [node.fetch("GET", f"/disk/show/{name}").body for name in ("inner", "d/up/d/sibling")] == [b"upload"] * 2
+    (nodes.primary.media / "d/up").rename(nodes.primary.media / "up")
+    (media.parent / "beside").write_text("secret")
+    nodes.wait_equal(NAME)
+    assert [nodes.replica.fetch("GET", f"/disk/show/{name}").status for name in ("outer", "up/beside")] == [400] * 2
+
+
+@pytest.mark.slow
+def test_an_export_of_version_1_is_imported(nodes: Cluster, tmp_path: Path) -> None:
+    nodes.primary.succeed("litefs_import", "--noinput", NAME, str(write_version_1(tmp_path / "export", "media")))
+    assert seen(nodes, "ü/d/a") == [b"old"] * 3
+    assert nodes.primary.query("PRAGMA user_version", NAME) == [[1]]
+    directory = os.open(nodes.replica.media / "ü/d", os.O_DIRECTORY)
+    try:
+        with lagging(nodes.replica):  # it keeps version 1
+            (nodes.primary.media / "ü").rename(nodes.primary.media / "moved")
+            os.mkdir("new", dir_fd=directory)
+            os.rename("a", "new/a", src_dir_fd=directory, dst_dir_fd=directory)
+            assert (nodes.replica.media / "moved/d/new/a").read_text() == "old"
+    finally:
+        os.close(directory)
+    assert seen(nodes, "moved/d/new/a") == [b"old"] * 3
 
 
 def memory(pid: int, field: str) -> int:

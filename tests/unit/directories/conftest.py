@@ -1,6 +1,8 @@
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -27,3 +29,15 @@ def store(tmp_path: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pytes
 def content_of(store: Store, path: str) -> bytes | None:
     entry = store.find(path)
     return None if entry is None else store.read(entry, 0, entry.size)
+
+
+def write_version_1(path: Path, directory: str) -> Path:
+    """Create a database with tables of version 1, which has the file "/ü/d/a"."""
+    with closing(sqlite3.connect(path)) as connection, connection:
+        for sql in (*database.MIGRATIONS[0], "PRAGMA user_version = 1"):
+            connection.execute(sql)
+        rows = [("", "", 0o40755, 0, None), ("", "ü", 0o40755, 0, None), ("/ü", "d", 0o40755, 0, None)]
+        for row in (*rows, ("/ü/d", "a", 0o100644, 3, "content")):
+            connection.execute("INSERT INTO litefs_entries VALUES (?, ?, ?, ?, ?, 0, 0, ?)", (directory, *row))
+        connection.execute("INSERT INTO litefs_chunks VALUES (1, 'content', 0, ?)", [b"old"])
+    return path

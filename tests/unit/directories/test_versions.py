@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import errno
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from django.db import OperationalError
 
+from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django.directories import copying, database, primary_tree
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Tree, new_id
 from tests.released import frozen
 from tests.support.damage import execute
-from tests.unit.directories.conftest import content_of
+from tests.unit._litefs.backup.transactions import restored
+from tests.unit.directories.conftest import content_of, write_version_1
 from tests.unit.directories.test_file_system import Mount, about, raises_errno
 
 ARCHIVES = [archive for archive in frozen.ARCHIVES if archive.format >= 7 and archive.election == "raft"]
@@ -25,15 +25,7 @@ ARCHIVES = [archive for archive in frozen.ARCHIVES if archive.format >= 7 and ar
 
 @pytest.fixture
 def old(store: Store, tmp_path: Path) -> Iterator[Path]:
-    """The store's database has version 1, with the file "/ü/d/a"."""
-    path = tmp_path / "old.sqlite3"
-    with closing(sqlite3.connect(path)) as connection, connection:
-        for sql in (*database.MIGRATIONS[0], "PRAGMA user_version = 1"):
-            connection.execute(sql)
-        rows = [("", "", 0o40755, 0, None), ("", "ü", 0o40755, 0, None), ("/ü", "d", 0o40755, 0, None)]
-        for row in (*rows, ("/ü/d", "a", 0o100644, 3, "content")):
-            connection.execute("INSERT INTO litefs_entries VALUES (?, ?, ?, ?, ?, 0, 0, ?)", (store.name, *row))
-        connection.execute("INSERT INTO litefs_chunks VALUES (1, 'content', 0, ?)", [b"old"])
+    path = write_version_1(tmp_path / "old.sqlite3", store.name)
     with database.plain_file(path):
         yield path
 
@@ -47,10 +39,13 @@ def everything(store: Store) -> list[Any]:
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=str)
-def test_frozen_data(store: Store, archive: frozen.Archive, tmp_path: Path) -> None:
+@pytest.mark.parametrize("origin", ["node", "backup"])
+def test_frozen_data(store: Store, archive: frozen.Archive, origin: str, tmp_path: Path) -> None:
     facts = frozen.thaw(archive, tmp_path / "thawed")
     source = tmp_path / "thawed" / facts.primary / "data/dbs" / database.NAME
-    if (source / "wal").exists():
+    if origin == "backup":
+        restored(BackupStore(database_url(f"file://{tmp_path}/thawed/backup", database.NAME)), source / "database")
+    elif (source / "wal").exists():
         (source / "wal").rename(source / "database-wal")
     media = Store("media")
     with database.plain_file(source / "database"):

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import stat
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -13,7 +14,7 @@ import pytest
 
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.supervisor.processes.directories import SharedDirectories
+from litefs_django._litefs.supervisor.processes.directories import SharedDirectories, _DirectoryProcess
 from litefs_django._litefs.supervisor.watch import Watch
 
 
@@ -91,3 +92,21 @@ def test_a_deploy_waits_while_the_first_copy_makes_progress(tmp_path: Path, monk
     with pytest.raises(SupervisorError, match="cannot be mounted"):
         SharedDirectories(config, config).share({"directories": {"a": "/a"}}, reports.append)
     assert (len(reports), now[0]) == (2, 164)
+
+
+def test_calls_do_not_wait_for_ever_for_the_next_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pipe stands for the descriptor of the mount."""
+    clock = Mock(**{"monotonic.return_value": 0})
+    monkeypatch.setattr("litefs_django._litefs.supervisor.processes.directories.time", clock)
+    monkeypatch.setattr(shared_mounts, "find_fault", Mock(side_effect=["", "no answer", "no answer"]))
+    process = _DirectoryProcess(Mock(), Mock(), {tmp_path: "media"}, {tmp_path: 0})
+    monkeypatch.setattr(process, "_loop", Mock(), raising=False)
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    socket.send_fds(process._keepers[tmp_path][0], [b"-"], [writer])
+    os.close(writer)
+    with open(reader, "rb", buffering=0) as pipe:
+        for now, expected in ((0, None), (29, None), (31, b"")):
+            clock.monotonic.return_value = now
+            process.check()
+            assert pipe.read() == expected
+    process.close_keepers()
