@@ -26,7 +26,7 @@ from litefs_django._litefs.config.directories import real_shared_path
 @cache
 def guard_django() -> None:
     """Patch the two parts of Django that open a file by a name that visitors can choose."""
-    static.Path = served_path  # type: ignore[attr-defined]
+    static.Path = served_path  # type: ignore[assignment, attr-defined]
     original = FileSystemStorage._open  # type: ignore[attr-defined]
 
     @wraps(original)
@@ -61,7 +61,7 @@ def served_path(name: str | Path) -> Path:
 
 
 class _ServedPath(PosixPath):
-    def open(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+    def open(self, *args: Any, **kwargs: Any) -> Any:
         file = super().open(*args, **kwargs)
         root = _shared_root(self)
         if root is not None and not _may_publish(_opened_path(file), root):

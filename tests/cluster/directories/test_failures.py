@@ -6,10 +6,11 @@ import os
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -61,7 +62,8 @@ def test_calls_wait_while_the_process_restarts(start_cluster: MakeCluster) -> No
                 (process,) = node.processes("directories")
                 process.kill()
                 node.wait_for(partial(has_ended, process), "the process has ended")
-                calls = [threads.submit(os.listdir, node.media), threads.submit((node.media / "a").read_text)]
+                calls: list[Future[Any]] = [threads.submit(os.listdir, node.media)]
+                calls.append(threads.submit((node.media / "a").read_text))
                 assert not wait(calls, timeout=0.2).done
             assert [call.result(30) for call in calls] == [["a"], "kept"]
         with (node.media / "a").open("a"), pytest.raises(OSError, match="Stale file handle"):

@@ -112,16 +112,18 @@ class Place:
                 with open(name, "rb", opener=opener) as file:
                     return file.read()
             case "write":
-                with open(name, "ab", opener=opener) as file:
-                    return file.write(b"through a directory")
+                with open(name, "ab", opener=opener) as appended:
+                    return appended.write(b"through a directory")
             case "link":
-                return os.symlink("a", name, dir_fd=here)
+                os.symlink("a", name, dir_fd=here)
             case "chmod":
                 os.chmod(here, 0o750)
                 return os.fstat(here).st_mode
             case "rename":
-                return os.rename(name, "b", src_dir_fd=here, dst_dir_fd=other)
-        return getattr(os, action)(name, dir_fd=here)
+                os.rename(name, "b", src_dir_fd=here, dst_dir_fd=other)
+            case _:
+                return getattr(os, action)(name, dir_fd=here)
+        return None
 
     def close_all(self) -> None:
         for slot in list(self.files):

@@ -339,9 +339,10 @@ def test_a_removed_directory_is_not_the_next_one_of_its_name(
     unsaved = here.create("unsaved", parent=removed)
     other.files.remove_directory(about(ROOT), "d")
     other.put("kept", b"-", parent=other.make_directory("d"))
-    for call in (lambda: here.files.remove_file(about(removed), "kept"), lambda: here.close(unsaved)):
-        with raises_errno(errno.ENOENT):
-            call()
+    with raises_errno(errno.ENOENT):
+        here.files.remove_file(about(removed), "kept")
+    with raises_errno(errno.ENOENT):
+        here.close(unsaved)
     assert list(store.query(lambda tree: tree.children("/d"))) == ["kept"]
     assert caplog.messages == ["'MEDIA_ROOT/.../unsaved' was not saved: another node has removed its directory"]
 

@@ -105,7 +105,7 @@ def test_another_error_does_not_look_like_a_missing_file(store: Store, tmp_path:
 
 
 def test_a_lookup_uses_the_indexes(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    steps = []
+    steps: list[str] = []
     rows = Tree.rows
 
     def explain(tree: Tree, sql: str, *values: object) -> list[Any]:
