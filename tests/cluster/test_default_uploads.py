@@ -24,3 +24,12 @@ def test_the_files_of_all_nodes_are_shared(make_cluster: MakeCluster) -> None:
         node.wait_for(lambda node=node: len(list(node.media.iterdir())) == 8, "it has all files")  # type: ignore[misc]
         assert sorted(path.read_text() for path in node.media.glob("different*.txt")) == names
         assert [(node.media / name).read_text() for name in (*names, "same.txt")] == ["own", "own", "own", "same"]
+
+
+def test_a_node_does_not_start_if_it_would_lose_uploads(make_cluster: MakeCluster) -> None:
+    node = make_cluster().nodes[0]
+    node.django |= {"MEDIA_ROOT": str(node.media), "STATIC_ROOT": str(node.media / "static")}
+    refusal = node.run_command("litefs_run", "--", "true")
+    assert refusal.returncode == 1
+    assert "E062" in refusal.stdout
+    assert "which contains STATIC_ROOT" in refusal.stdout
