@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE, LiteFSSe
 NAME = "media"  # of the shared directory; earlier manuals have suggested it, so those sites can drop their entry
 LOCAL = "MEDIA_ROOT"  # SHARED_DIRECTORIES has None for this key if MEDIA_ROOT must not be shared
 SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
+_DEFAULTS = {field.name.upper(): field.default for field in fields(LiteFSSettings)}
 
 
 def is_on_disk(alias: str) -> bool:
@@ -70,7 +72,8 @@ def _has_copies(litefs: Mapping[str, Any]) -> bool:
     if litefs.get("BACKUP") or litefs.get("SHARED_DIRECTORIES"):
         return True
     # The last node of a cluster must keep the files that the cluster has shared.
-    return os.path.exists(f"{litefs.get('DATA_PATH', LiteFSSettings.data_path)}/dbs/{DIRECTORIES_DATABASE.name}")
+    data_path = litefs.get("DATA_PATH", _DEFAULTS["DATA_PATH"])
+    return os.path.exists(f"{data_path}/dbs/{DIRECTORIES_DATABASE.name}")
 
 
 def listed_paths(litefs: Mapping[str, Any]) -> list[Path]:
@@ -86,8 +89,8 @@ def obstacle(directory: Path, litefs: Mapping[str, Any]) -> str:
     if not all(has_only_data(real, project) for project in _project_paths()):
         return "contains the project, or the files of other programs"
     node_paths = {
-        'LITEFS["MOUNT_PATH"]': litefs.get("MOUNT_PATH", LiteFSSettings.mount_path),
-        'LITEFS["DATA_PATH"]': litefs.get("DATA_PATH", LiteFSSettings.data_path),
+        'LITEFS["MOUNT_PATH"]': litefs.get("MOUNT_PATH", _DEFAULTS["MOUNT_PATH"]),
+        'LITEFS["DATA_PATH"]': litefs.get("DATA_PATH", _DEFAULTS["DATA_PATH"]),
         'LITEFS["RUN_PATH"]': litefs.get("RUN_PATH"),
     }
     others = [*node_paths.items(), ("STATIC_ROOT", settings.STATIC_ROOT)]

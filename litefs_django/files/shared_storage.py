@@ -72,7 +72,7 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         if "\0" in name:  # no file on a disk can have this name
             return 0
         read = versions.read_cached if is_cached else versions.read
-        return read(self.location, self._relative(name))
+        return read(os.fspath(self.location), self._relative(name))
 
     def _relative(self, name: str) -> str:
         return os.path.relpath(self.path(name), self.location)

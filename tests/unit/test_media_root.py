@@ -13,7 +13,7 @@ from django.core.files.storage import FileSystemStorage
 from django.db.models import FileField
 from pytest_django import Settings
 
-from litefs_django import conf
+from litefs_django import conf, media_root
 from litefs_django._litefs.config import directories
 from litefs_django.checks import caches_sessions_uploads
 from litefs_django.checks.caches_sessions_uploads import check_uploads, upload_warnings
@@ -115,6 +115,13 @@ def test_a_mount_would_hide_more(configure: Configure, settings: Settings, media
     configure(TWO_NODES | litefs)
     assert ("media" in shared(), findings()) == (False, ["E062"])
     assert "which contains" in str(check_uploads()[0].hint)
+
+
+@pytest.mark.parametrize(
+    ("path", "reason"), [("/litefs/media", 'is in LITEFS["MOUNT_PATH"]'), ("/var/lib", 'contains LITEFS["DATA_PATH"]')]
+)
+def test_the_default_paths_of_litefs_count(path: str, reason: str) -> None:
+    assert media_root.obstacle(Path(path), {}) == reason
 
 
 def test_files_that_a_mount_would_hide(configure: Configure, media: Path) -> None:
