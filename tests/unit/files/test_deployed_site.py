@@ -26,7 +26,7 @@ from django.db.models.fields.files import FieldFile, FileField
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import actions, deployed_views
+from litefs_django.files import actions, deployed_views, views
 from litefs_django.files.deployed_views import uploaded_file
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.signed_storage import is_signed
@@ -72,7 +72,7 @@ def test_a_new_thumbnail_is_signed() -> None:
 
 
 def test_a_url_opens_no_later_file_of_its_name() -> None:
-    urls = []
+    urls: list[str] = []
     for content in (b"1", b"2", b"3"):
         if urls:
             delete("a/scan.pdf")
@@ -94,7 +94,7 @@ def test_a_version_cannot_be_exchanged() -> None:
 
 def test_a_file_that_is_replaced_during_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     url = storage.url(save("a/b"))
-    serve = deployed_views.serve_from_disk
+    serve = views.serve_from_disk
 
     def replace_first(*arguments: Any) -> Any:
         delete("a/b")
