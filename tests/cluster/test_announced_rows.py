@@ -13,6 +13,7 @@ from tests.support.fixtures import StartPython
 CONSUMER = """
 import asyncio, time
 from asgiref.sync import sync_to_async
+from django.core.signals import request_started
 from django.db import connection, transaction
 from litefs_django.node import waiting_since
 from tests.support.project.models import Tag
@@ -37,6 +38,7 @@ def report_waiting():
     time.sleep(0.5)
     print(exists(), flush=True)  # a plain thread does not wait
 
+request_started.send(None)  # this process is a server
 asyncio.run(consume())
 """
 

@@ -11,6 +11,7 @@ from django.db.utils import OperationalError
 
 from litefs_django.db import loading
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
+from litefs_django.db.backends.sqlite3.reading import catching_up
 from litefs_django.exceptions import NotPrimaryError
 
 # One change of the role can make two connections stale: the supervisor and the mount show it at different moments.
@@ -23,6 +24,8 @@ class RetryingCursor(utils.CursorWrapper):
     def _execute(self, *args: Any) -> Any:
         retries = _RETRIES
         while True:
+            if not self.cursor.connection.is_writable:
+                catching_up.wait_if_due(self.cursor.connection, args[0], _is_reading)
             try:
                 return super()._execute(*args)  # type: ignore[misc]
             except OperationalError as error:
@@ -69,6 +72,12 @@ class RetryingCursor(utils.CursorWrapper):
 
 class RetryingDebugCursor(utils.CursorDebugWrapper, RetryingCursor):
     """The same with Django's log of queries."""
+
+
+def _is_reading(database_file: Any) -> bool:
+    from litefs_django.db.backends.sqlite3.watcher import get_watcher  # needs Linux
+
+    return get_watcher(database_file.settings).is_reading()
 
 
 def _keeping_first_two(rows: Iterable[Any], taken: list[Any]) -> Iterator[Any]:

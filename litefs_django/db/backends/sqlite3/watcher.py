@@ -116,6 +116,10 @@ class Watcher:
                 stack.callback(lock.release)
             stray_locks.release(file, device)
 
+    def is_reading(self) -> bool:
+        """True if a connection of this process is in a transaction, or may have rows left."""
+        return any(connection.reads.is_reading() for connection in self._open_connections())
+
     def has_deleted(self, file: DatabaseFile, device: int) -> bool:
         """True if this process still has a deleted database of this name open."""
         roles = [connection.role for connection in self._open_connections(file.path)]
