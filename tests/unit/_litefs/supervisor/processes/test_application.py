@@ -1,9 +1,11 @@
-"""The server after a change of its node's role. It is a process with gunicorn's name or another one."""
+"""The server after a change of its node's role. It is a process with the name and the signal handlers of a server."""
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +20,13 @@ from litefs_django._litefs.system import skipped_writes
 @contextmanager
 def running(name: str, *, has_handler: bool = True) -> Iterator[Mock]:
     trap = "trap : HUP" if has_handler else ":"
-    command = ["sh", "-c", f"{trap}; echo; read line", name]
+    with started(["sh", "-c", f"{trap}; echo; read line", name]) as server:
+        yield server
+
+
+@contextmanager
+def started(command: list[str]) -> Iterator[Mock]:
+    """The command prints a line once it has its handlers, and ends with its input."""
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
@@ -55,11 +63,29 @@ def test_once_after_each_time_as_the_primary() -> None:
         ("gunicorn: master [site]", True, 1),
         ("litefs_django.deploy.on_machine.server", True, 1),
         ("gunicorn", False, 0),
-        ("uvicorn", True, 0),
+        ("uvicorn", True, 0),  # a wrapper would pass the signal on to a server without workers
     ],
 )
 def test_only_a_server_that_survives_the_signal_gets_it(name: str, has_handler: bool, count: int) -> None:
     with running(name, has_handler=has_handler) as server:
+        assert count_signals(server, ["web1", "web2"]) == [0, count]
+
+
+@pytest.mark.parametrize(
+    ("name", "has_handler", "count"),
+    [("uvicorn", True, 1), ("hypercorn", True, 1), ("granian", True, 1), ("uvicorn", False, 0), ("daphne", True, 0)],
+)
+def test_other_servers_get_it_if_they_have_workers(name: str, has_handler: bool, count: int) -> None:
+    handler = "print" if has_handler else "signal.SIG_DFL"
+    code = f"import signal, sys; signal.signal(signal.SIGHUP, {handler}); print(flush=True); sys.stdin.read()"
+    with started([sys.executable, "-IS", "-c", code, f"/venv/bin/{name}"]) as server:
+        assert count_signals(server, ["web1", "web2"]) == [0, count]
+
+
+@pytest.mark.parametrize(("caught", "count"), [("HUP QUIT", 1), ("HUP", 0)])
+def test_uwsgi_gets_it_if_it_has_a_master(tmp_path: Path, caught: str, count: int) -> None:
+    program = shutil.copy("/bin/sh", tmp_path / "uwsgi")
+    with started([str(program), "-c", f"trap : {caught}; echo; read line"]) as server:
         assert count_signals(server, ["web1", "web2"]) == [0, count]
 
 
