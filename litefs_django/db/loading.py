@@ -16,7 +16,7 @@ from django.db.utils import OperationalError
 from litefs_django import conf
 from litefs_django._litefs.system import skipped_writes
 from litefs_django._litefs.system.supervised import is_supervised
-from litefs_django.db.log import logger
+from litefs_django.db.log import logger, print_unsaved_record
 from litefs_django.exceptions import NotPrimaryError
 
 NEEDS_DATABASE = (
@@ -79,6 +79,7 @@ def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
         # After a NotPrimaryError, manage.py would advise to run the command on the primary.
         raise OperationalError(message) from error.__cause__
     _warn_once(error.alias, sql)
+    print_unsaved_record()
     if is_supervised() and not is_logging:
         skipped_writes.note(conf.get_settings().run_path)
     if returns_rows:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
+from traceback import walk_stack
 from typing import Any
 
 from litefs_django.db import current_request
@@ -41,6 +43,25 @@ def log_or_print(write: Callable[[], None], text: str) -> None:
         _print(f"{text} (a log handler has failed: {error})")
     finally:
         _is_logging.reset(token)
+
+
+def print_unsaved_record() -> None:
+    """If the caller runs in a log handler, print its record. Call this if the handler's statement has no effect."""
+    if _is_logging.get():  # `log_or_print` does that
+        return
+    record = _find_record()
+    # One record can pass several handlers, and one error several callers.
+    if record is not None and logging.lastResort is not None and not hasattr(record, "_litefs_is_printed"):
+        record._litefs_is_printed = True
+        logging.lastResort.handle(record)
+
+
+def _find_record() -> logging.LogRecord | None:
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code is logging.Handler.handle.__code__:
+            record: logging.LogRecord = frame.f_locals["record"]
+            return record
+    return None
 
 
 def _print(text: str) -> None:

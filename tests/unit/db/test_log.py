@@ -1,14 +1,19 @@
-"""Our own log records, with a handler that writes to the database."""
+"""Log records, with a handler that writes to the database."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
+from django.db import OperationalError
 
+from litefs_django.db import loading
 from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.log import SafeLogger
+from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 
 def test_a_handler_whose_write_is_logged_and_fails(
@@ -34,3 +39,24 @@ def test_a_failing_handler_does_not_end_the_wait_for_the_standby(monkeypatch: py
     monkeypatch.setattr(standby_wait, "_SLOW_STANDBY", -1)
     assert next(standby_wait.pauses(Mock())) > 0
     handler.handle.assert_called_once()
+
+
+def log_a_crash(write: Callable[[], None]) -> None:
+    """Log an exception to two handlers that call `write`, and ignore its errors."""
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            with suppress(OperationalError, ForwardRequest):
+                write()
+
+    logger = logging.Logger("site")  # noqa: LOG001  # no other test sees its handlers
+    logger.handlers = [Handler(), Handler()]
+    logger.error("Order %d has failed", 7, exc_info=ValueError("no stock"))
+
+
+PRINTED = "Order 7 has failed\nValueError: no stock\n"
+
+
+def test_a_record_that_is_skipped_while_the_site_loads_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
+    log_a_crash(lambda: loading.skip_write(Mock(), NotPrimaryError(), "INSERT INTO log VALUES (1) RETURNING id"))
+    assert capsys.readouterr().err.count(PRINTED) == 1
