@@ -298,16 +298,31 @@ def is_migrating(run_path: Path, databases: Iterable[str]) -> bool:
 def find_holder(path: Path) -> int | None:
     """Return the id of the process that holds this lock; None if it is free, or the holder unknown (proc_locks(5)).
 
-    On Btrfs the holder is always unknown: `stat` reports the subvolume's device, and /proc/locks the file system's.
-    Using the latter could name an unrelated process, because inode numbers repeat in each subvolume.
+    On Btrfs, `stat` reports the subvolume's device, and /proc/locks the file system's. Inode numbers repeat in each
+    subvolume, so there the process must also have the file open.
     """
     status = path.stat()
-    file = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
+    device = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}"
     for line in Path("/proc/locks").read_text().splitlines():
         match line.split():
-            case [_, "FLOCK", _, _, pid, place, *_] if place == file:
-                return int(pid)
+            case [_, "FLOCK", _, _, pid, place, *_] if place.endswith(f":{status.st_ino}"):
+                if place.startswith(f"{device}:") or _has_open(int(pid), path):
+                    return int(pid)
     return None
+
+
+def _has_open(pid: int, path: Path) -> bool:
+    """Compare only names: a `stat` of the process's other files could wait for LiteFS."""
+    name = os.path.realpath(path)
+    try:
+        descriptors = os.listdir(f"/proc/{pid}/fd")
+    except OSError:  # the process has ended, or belongs to another user
+        return False
+    for descriptor in descriptors:
+        with suppress(OSError):  # it has just been closed
+            if os.readlink(f"/proc/{pid}/fd/{descriptor}") == name:
+                return True
+    return False
 
 
 _files: WeakSet[_File] = WeakSet()

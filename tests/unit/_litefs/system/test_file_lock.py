@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -113,6 +114,17 @@ def test_holder(path: Path, start: Start) -> None:
         assert not waiting.acquire(0.1)
     process.communicate()
     assert find_holder(path) is None
+
+
+def test_holder_on_a_subvolume(path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fake `stat` reports what Btrfs does: another device than /proc/locks, and one inode number for two files."""
+    process = start("lock.acquire(0); say('locked'); sys.stdin.read()")
+    hear(process, "locked")
+    status = SimpleNamespace(st_dev=path.stat().st_dev + 1, st_ino=path.stat().st_ino)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", lambda self: status)
+        holders = [find_holder(path), find_holder(path.with_name("other"))]
+    assert holders == [process.pid, None]
 
 
 def test_release_without_acquire(path: Path) -> None:
