@@ -32,8 +32,9 @@ FORMAT = 0x4C46_444A_0002_0052
 
 _FORMAT, _GRANT, _STATE, _GRANT_ID, _REFUSING_SINCE, _FIRST = range(6)
 _COMPLETE = -1  # the last word
-_DATABASES = 1022  # more than a cluster of LiteFS can have
-_WORD_COUNT = _FIRST + 2 * _DATABASES + 1
+_LAST_DATABASE = -3
+MAX_DATABASES = 1022
+_WORD_COUNT = _FIRST + 2 * MAX_DATABASES + 1
 
 
 class State(IntEnum):
@@ -155,6 +156,11 @@ class ReceivedFile:
         """Return for how long the state has been REFUSING; None in any other state."""
         words = self._words
         return (boottime_ns() - words[_REFUSING_SINCE]) / 1e9 if words[_STATE] == State.REFUSING else None
+
+    def has_place(self, database: str) -> bool:
+        """Return False if other databases fill the file, so that a commit to this one would wait forever."""
+        words = self._words
+        return not words[_GRANT] or not words[_LAST_DATABASE] or _find(words, database) is not None
 
     def has_received(self, database: str, txid: int) -> bool:
         """Return True if other nodes have received the database's transactions up to this TXID, or need not."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 
 from litefs_django import metrics
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.synchronous.received_file import MAX_DATABASES, ReceivedFile, State
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (
@@ -57,6 +57,11 @@ def find_obstacle(database_file: DatabaseFile, received: ReceivedFile) -> DiskFu
         return StandbyMissing(
             "Nothing was written: no other node can receive the write, and the primary does not save alone. Run "
             "manage.py litefs_status."
+        )
+    if not received.has_place(database_file.path.name):
+        return StandbyMissing(
+            f"Nothing was written: the standby confirms writes to at most {MAX_DATABASES} databases, including deleted "
+            f"ones, and {database_file.path.name} is not among them. Use the name of a deleted database."
         )
     return None
 
