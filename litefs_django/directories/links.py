@@ -77,4 +77,5 @@ def for_copy(stored: bytes, path: str) -> str:
     if not target.startswith(_ROOT):
         return target
     to_root = posixpath.relpath("/", posixpath.dirname(path))
-    return f"{to_root}{target.removeprefix(_ROOT)}".removeprefix("./") or "."
+    rest = target.removeprefix(_ROOT).lstrip("/")
+    return f"{to_root}/{rest}".removeprefix("./") if rest else to_root

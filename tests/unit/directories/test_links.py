@@ -50,6 +50,10 @@ def test_a_target_on_another_node(local: Path, tmp_path: Path, target: str, on_a
     assert links.for_mount(stored, Path("/other")) == on_another_node.format(tmp_path)
 
 
+def test_a_second_slash_leads_no_copy_of_a_link_outside(local: Path) -> None:
+    assert links.for_copy(links.to_stored(f"{local}//etc/passwd", local), "/link") == "etc/passwd"
+
+
 def test_a_link_outlives_its_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert Path(links.DEPLOYED, "current") == layout.CURRENT
     monkeypatch.setattr(links, "DEPLOYED", str(tmp_path))
