@@ -68,7 +68,8 @@ def wait_if_due(connection: Any, sql: str, is_reading: IsReading) -> None:
 
 def _must_be_current(connection: Any, sql: str) -> bool:
     file = connection.database_file
-    if not file.settings.cluster.is_listed or len(file.settings.cluster.data_nodes) == 1:
+    # Only litefs_run has the relays, through which a node asks the primary.
+    if connection.role.generation is None or len(file.settings.cluster.data_nodes) < 2:
         return False
     # The shared directories ask the primary themselves.
     if file.path.name == DIRECTORIES_DATABASE.name:
