@@ -16,6 +16,8 @@ from litefs_django.media_root import is_on_disk
 
 def file_fields() -> list[FileField]:
     """Return the file fields of all models. A field that a model inherits from another table appears only once."""
+    if not apps.models_ready:  # litefs_run starts before the models if one of them queries at import (db/loading.py)
+        return []
     return [field for model in apps.get_models() for field in model._meta.local_fields if isinstance(field, FileField)]
 
 
