@@ -27,9 +27,11 @@ ERROR = "Internal Server Error: /broken/"
 def test_errors_of_a_replica(cluster: Cluster, serve: Serve) -> None:
     """The primary stores those of a view in READS. Without it, they are in the log of the replica."""
     replica = cluster.replica
-    serve("gunicorn", replica, django={"LOGGING": LOGGING}, READS=["*"], FORWARDING_TIMEOUT=0.2)
+    only_database = LOGGING | {"root": {"handlers": ["database"]}}
+    serve("gunicorn", replica, django={"LOGGING": only_database}, READS=["*"], FORWARDING_TIMEOUT=0.2)
     assert replica.fetch("GET", "/broken/").status == 503
-    assert f"LOG ERROR django.request {ERROR}" in replica.logged()
+    replica.wait_for_line(ERROR)
+    replica.wait_for_line("Traceback")
     serve("gunicorn", django={"LOGGING": LOGGING}, READS=["*"])
     assert replica.fetch("GET", "/broken/").status == 500
     cluster.wait_equal()

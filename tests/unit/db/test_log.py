@@ -9,9 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError
+from django.http import HttpRequest
 
 from litefs_django.db import loading
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.current_request import RequestState
 from litefs_django.db.log import SafeLogger
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
@@ -60,3 +63,20 @@ PRINTED = "Order 7 has failed\nValueError: no stock\n"
 def test_a_record_that_is_skipped_while_the_site_loads_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     log_a_crash(lambda: loading.skip_write(Mock(), NotPrimaryError(), "INSERT INTO log VALUES (1) RETURNING id"))
     assert capsys.readouterr().err.count(PRINTED) == 1
+
+
+@pytest.mark.parametrize("error", [NotPrimaryError(), OperationalError("LiteFS is down")])
+def test_a_record_that_cannot_be_saved_is_printed(capsys: pytest.CaptureFixture[str], error: OperationalError) -> None:
+    log_a_crash(lambda: raise_for_request(error, "default"))
+    assert capsys.readouterr().err == PRINTED
+
+
+@pytest.mark.parametrize(
+    ("may_restart", "is_in_outage", "printed"), [(False, False, PRINTED), (True, True, PRINTED), (True, False, "")]
+)
+def test_a_record_of_a_view_is_printed_unless_the_primary_runs_the_view(
+    capsys: pytest.CaptureFixture[str], may_restart: bool, is_in_outage: bool, printed: str
+) -> None:
+    with RequestState(HttpRequest(), may_restart=may_restart, skips_optional_writes=is_in_outage).as_current():
+        log_a_crash(lambda: raise_for_request(NotPrimaryError(), "default"))
+    assert capsys.readouterr().err == printed

@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django.db import current_request, dying_threads
 from litefs_django.db.current_request import RequestState
+from litefs_django.db.log import print_unsaved_record
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
@@ -115,6 +116,9 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     cause = error.__cause__
     is_for_cache = isinstance(error, NotPrimaryError) and _is_cache_write(sql)
     request = current_request.get_forwardable()
+    # A view that starts again on the primary logs its record there.
+    if request is None or not request.may_restart or request.skips_optional_writes:
+        print_unsaved_record()
     if request is not None and is_for_cache:
         if request.may_restart and not request.skips_optional_writes:
             raise request.stop(error) from cause
