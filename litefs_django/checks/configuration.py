@@ -77,7 +77,7 @@ def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
 
 @check("settings", _is_disabled)
 def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
-    """Warn if LiteFS is disabled on a machine that is one of several NODES (W130), or has the mount (W025).
+    """Warn if LiteFS is disabled on a machine that is one of several NODES (W130), or has a node's data (W025).
 
     An error would stop runserver and migrate on a developer's computer whose NODE has a default.
     """
@@ -202,12 +202,16 @@ def check_backup_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 @also_check("settings", cluster_settings)
 def engine_warnings() -> Iterator[CheckMessage]:
     """Warn about SQLite databases that LiteFS does not replicate (W001)."""
-    for alias, database in other_sqlite_files().items():
-        yield Warning(
-            f'DATABASES["{alias}"]["ENGINE"]: {database["ENGINE"]!r} is not replicated, so each node has its own data.',
-            hint=f'{engine_hint(alias)} If each node may have its own data, silence "litefs_django.W001".',
-            id="litefs_django.W001",
-        )
+    return map(engine_warning, other_sqlite_files())
+
+
+def engine_warning(alias: str) -> CheckMessage:
+    engine = settings.DATABASES[alias]["ENGINE"]
+    return Warning(
+        f'DATABASES["{alias}"]["ENGINE"]: {engine!r} is not replicated, so each node has its own data.',
+        hint=f'{engine_hint(alias)} If each node may have its own data, silence "litefs_django.W001".',
+        id="litefs_django.W001",
+    )
 
 
 def engine_hint(alias: str) -> str:

@@ -29,13 +29,7 @@ _NOT_IN_SERVER = re.compile(rf"(^|/)(management|migrations)/|{_NOT_ON_NODES.patt
 @also_check("project", cluster_settings, deploy=True)
 def package_warnings() -> Iterator[CheckMessage]:
     """Warn about packages that need another setting with several nodes (docs/reference/packages.md)."""
-    if apps.is_installed("maintenance_mode") and _has_local_maintenance_state():
-        yield Warning(
-            "django-maintenance-mode: its state is in a local file, so the mode changes on one node only.",
-            hint='Set MAINTENANCE_MODE_STATE_BACKEND = "maintenance_mode.backends.CacheBackend", with a cache that all '
-            "nodes share.",
-            id="litefs_django.W017",
-        )
+    yield from maintenance_warnings()
     if not has_reads():
         return
     if getattr(settings, "DRF_API_LOGGER_DATABASE", False) and not nodes_litefs().get("WRITES"):
@@ -51,6 +45,17 @@ def package_warnings() -> Iterator[CheckMessage]:
             hint="Set CACHEOPS_ENABLED = False: each node has the database on its own disk. If old rows do no harm, "
             'silence "litefs_django.W019".',
             id="litefs_django.W019",
+        )
+
+
+def maintenance_warnings() -> Iterator[CheckMessage]:
+    """Warn if django-maintenance-mode keeps its state on one node (W017)."""
+    if apps.is_installed("maintenance_mode") and _has_local_maintenance_state():
+        yield Warning(
+            "django-maintenance-mode: its state is in a local file, so the mode changes on one node only.",
+            hint='Set MAINTENANCE_MODE_STATE_BACKEND = "maintenance_mode.backends.CacheBackend", with a cache that all '
+            "nodes share.",
+            id="litefs_django.W017",
         )
 
 

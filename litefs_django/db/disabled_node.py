@@ -1,10 +1,11 @@
-"""Keeps a process with LITEFS["ENABLED"] False from using a plain file in place of a running node's database.
+"""Keeps a process with LITEFS["ENABLED"] False from using a plain file in place of a node's database.
 
 That happens to a command in a shell that lacks the service's variables, if ENABLED is `not DEBUG`.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,23 +20,34 @@ ENABLE_HINT = 'On a node, LITEFS["ENABLED"] must be True. If it is "not DEBUG", 
 
 
 def describe_replacement(alias: str, database: Mapping[str, Any]) -> str:
-    """Return a message if this entry of DATABASES would be on a running LiteFS with ENABLED, otherwise ""."""
+    """Return a message if this entry of DATABASES would be on this machine's LiteFS with ENABLED, otherwise ""."""
     if conf.is_in_memory(database) or conf.is_test_run():
         return ""
     name = database.get("NAME") or ""
     mount_path = getattr(settings, "LITEFS", {}).get("MOUNT_PATH", "/litefs")
     # An absolute NAME replaces the mount's path.
     found = conf.files_on_mounts({alias: {"NAME": Path(str(mount_path), name)}})
-    if not found:
+    path = found.get(alias) or _find_stored(name)
+    if path is None:
         return ""
     return (
-        f'DATABASES["{alias}"]: {str(found[alias])!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this process '
+        f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this process '
         f"would use {str(conf.plain_file_path(name))!r} as a plain SQLite file, which the site never sees."
     )
 
 
+def _find_stored(name: str | Path) -> Path | None:
+    """Return the directory in which a node keeps the database, also while it is stopped; None without one."""
+    litefs = getattr(settings, "LITEFS", {})
+    if "NODES" not in litefs and os.path.exists(conf.plain_file_path(name)):
+        # A developer has tried a single node beside the usual file. A server has none: see E070.
+        return None
+    path = Path(str(litefs.get("DATA_PATH", "/var/lib/litefs")), "dbs", Path(name).name)
+    return path if os.path.isdir(path) else None
+
+
 def plain_path(alias: str, database: Mapping[str, Any]) -> Path:
-    """Return the file of a database while LiteFS is disabled. Raise ImproperlyConfigured on a running node."""
+    """Return the file of a database while LiteFS is disabled. Raise ImproperlyConfigured on a node."""
     message = describe_replacement(alias, database)
     if message and CHECK_ID not in settings.SILENCED_SYSTEM_CHECKS:
         raise ImproperlyConfigured(f"({CHECK_ID}) {message} {ENABLE_HINT}")

@@ -61,7 +61,17 @@ _FIRST_MESSAGE = 512
 _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 
 # Requests to another node's supervisor.
-CONTROL_REQUESTS = {"accept_data_loss", "check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
+CONTROL_REQUESTS = {
+    "accept_data_loss",
+    "check",
+    "commands",
+    "keep_role",
+    "leaving",
+    "promote",
+    "secret_keys",
+    "status",
+    "unreachable",
+}
 
 # Seconds until LiteFS may retry a node that cannot be reached.
 _UNREACHABLE = 0.5

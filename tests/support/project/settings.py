@@ -61,14 +61,16 @@ if _changes.pop("SECOND_DATABASE", False):
         "NAME": "second.sqlite3",
         "OPTIONS": {"transaction_mode": "IMMEDIATE"},
     }
+SILENCED_SYSTEM_CHECKS = []
 if _changes.pop("OTHER_DATABASE", False):
+    SILENCED_SYSTEM_CHECKS.append("litefs_django.W001")
     DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"other-{LITEFS['NODE']}.sqlite3"}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 USE_TZ = True
 
 if _pages is None:
-    SILENCED_SYSTEM_CHECKS = ["litefs_django.W031"]
+    SILENCED_SYSTEM_CHECKS.append("litefs_django.W031")
 else:
     MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware", "django.contrib.sessions.middleware.SessionMiddleware"]
     ROOT_URLCONF = "tests.support.project.visits"
