@@ -21,7 +21,6 @@ from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import OTHER_SUPERVISOR, LiteFSError, SettingsError
 from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django.db.backends.sqlite3.reading import catching_up
 from litefs_django.db.command_output import as_sentence
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.progress import InterruptibleProgress
@@ -44,7 +43,6 @@ class LiteFSCommand(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         gc.freeze()  # searching the loaded site for garbage, also at the exit, would slow a short command down
-        catching_up.exempt_process()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:

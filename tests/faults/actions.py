@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
+from litefs_django._litefs.system import supervised
 from litefs_django._litefs.system.node_file import NodeFile
 from tests.support.cluster import Cluster
 from tests.support.disks import lose_unsynced, mount_again
@@ -46,7 +47,9 @@ def write_megabytes(node: Node, megabytes: int) -> str:
 def open_transaction(node: Node, sql: str = "SELECT count(*) FROM cluster_tag") -> Iterator[subprocess.Popen[str]]:
     """Yield a process that repeats this statement in one transaction."""
     command = [sys.executable, str(node.manage), "shell", "-v0", "-c", _TRANSACTION.format(sql)]
-    with node.popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+    # With this mark, the shell does not wait for a node that lags or is cut off.
+    environment = node.variables() | {supervised.VARIABLE: "1"}
+    with node.popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         try:
             assert process.stdout is not None
             assert process.stdout.readline() == "open\n"

@@ -4,12 +4,13 @@ Its first query waits until this node has reached the primary's positions. So do
 FRESH_FOR later, because a shell or a worker can outlive the node's connection to the cluster.
 
 Servers are exempt, since the middleware decides what a replica may read. So are the loading of the site and the
-commands of this app, which start and repair a node.
+commands of this app, which start and repair a node, and get the data out of a cluster without a primary.
 """
 
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -47,7 +48,7 @@ class _NotCurrent(Exception):
 
 
 @receiver(request_started)
-def exempt_process(**kwargs: object) -> None:
+def _exempt_process(**kwargs: object) -> None:
     """Let this process read the node's copy as it is."""
     global _next_check
     _next_check = math.inf
@@ -58,8 +59,9 @@ def wait_if_due(connection: Any, sql: str, is_reading: IsReading) -> None:
     global _next_check
     if time.monotonic() < _next_check:
         return
-    if is_supervised() or conf.is_test_run():
-        exempt_process()
+    is_own_command = len(sys.argv) > 1 and sys.argv[1].startswith("litefs_")
+    if is_own_command or is_supervised() or conf.is_test_run():
+        _exempt_process()
     elif _must_be_current(connection, sql):
         _wait(connection.database_file, is_reading)
         # Another thread may have exempted the process meanwhile.
