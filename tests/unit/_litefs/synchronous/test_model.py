@@ -11,6 +11,7 @@ from tests.unit._litefs.raft.in_sync_model import History, explore
 from tests.unit._litefs.synchronous.model import (
     MISTAKES,
     MISTAKES_OF_FIVE,
+    MISTAKES_OF_OUTCOMES,
     Cluster,
     Limits,
     first_state,
@@ -104,8 +105,10 @@ def test_no_primary_contradicts_a_settled_outcome(limits: Limits, walks: int) ->
 
 
 @pytest.mark.exhaustive
-def test_only_a_confirmed_start_decides() -> None:
-    assert walk(THREE._replace(outcomes=True), "any start decides", walks=5000, seed=1)[1]
+@pytest.mark.parametrize("mistake", MISTAKES_OF_OUTCOMES)
+def test_random_orders_notice_mistakes_in_outcomes(mistake: str) -> None:
+    limits = THREE._replace(nodes=5, failures=1, outcomes=True)
+    assert walk(limits, mistake, walks=20000, seed=0)[1]
 
 
 FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
