@@ -54,6 +54,9 @@ DATABASES = {
     }
 }
 
+# The nodes start empty, even if development with DEBUG has left a db.sqlite3.
+SILENCED_SYSTEM_CHECKS = ["litefs_django.E070"]
+
 # Django's default cache is local to each process, so the nodes would not share it.
 CACHES = {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
 

@@ -13,6 +13,7 @@ from django.utils.module_loading import import_string
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.peers.control import ask
+from litefs_django.checks.starting import secret_key_hashes
 from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 
 _TIMEOUT = 10.0  # seconds
@@ -38,6 +39,8 @@ class Command(LiteFSCommand):
                 f"This release cannot start: {error}\nThe server keeps running the old one. Correct the release or put "
                 "the old files back now, because a server that restarts would load it."
             ) from error
+        if hashes := secret_key_hashes():
+            ask(configured.run_path, "change_secret_keys", timeout=_TIMEOUT, hashes=hashes)
         self.log(ask(configured.run_path, "reload", timeout=_TIMEOUT))
 
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
-from django.core.checks import ERROR, run_checks
+from django.core.checks import run_checks
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf
@@ -18,9 +18,10 @@ from litefs_django._litefs.errors import SettingsError
 from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
 from litefs_django.checks.caches_sessions_uploads import check_uploads
-from litefs_django.checks.configuration import engine_warnings, other_sqlite_files, refuse_disabled_node
+from litefs_django.checks.configuration import refuse_disabled_node
 from litefs_django.checks.forwarding import check_encryption
 from litefs_django.checks.machine import check_apparmor, check_volume
+from litefs_django.checks.starting import refusals, secret_key_hashes
 from litefs_django.db.moments import parse_moment
 from litefs_django.management.base import LiteFSCommand, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
@@ -108,11 +109,12 @@ class Command(LiteFSCommand):
         if sys.platform != "linux":
             raise CommandError('LiteFS runs on Linux only. To develop without it set LITEFS["ENABLED"] to False.')
         from litefs_django._litefs.start.launch import become_supervisor, prepare, prepare_witness
+        from litefs_django._litefs.supervisor.processes.secret_keys import write_hashes
 
         try:
             settings = conf.read()
             self._check_role(settings, command, is_witness=witness)
-            self._run_checks(settings)
+            self._run_checks(settings, restores=restore is not None)
             alert = _manage(options, "litefs_alerts", "--deliver")
             if witness:
                 description = prepare_witness(settings, alert=alert, is_bootstrap=bootstrap, report=self._report)
@@ -129,6 +131,7 @@ class Command(LiteFSCommand):
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )
+                write_hashes(settings.run_path, secret_key_hashes())
         except SettingsError as error:
             raise CommandError(f"The settings are invalid:\n{error}") from error
         except OSError as error:
@@ -138,19 +141,15 @@ class Command(LiteFSCommand):
     def _report(self, text: str) -> None:
         self.stderr.write(text, style_func=str)
 
-    def _run_checks(self, settings: LiteFSSettings) -> None:
+    def _run_checks(self, settings: LiteFSSettings, *, restores: bool) -> None:
         """Run this app's system checks. Those of other apps may need a database."""
         with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
             found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor(), *check_encryption()]
+            refused = list(refusals(settings, restores=restores))
         # `prepare` reports E009, together with all else that this machine lacks.
         found = [message for message in found if message.id != "litefs_django.E009"]
-        is_cluster = len(settings.cluster.data_nodes) > 1
-        if not settings.databases or (is_cluster and "default" in other_sqlite_files()):
-            # The node would look healthy, and not replicate the site's data.
-            found = [message for message in found if message.id != "litefs_django.W001"]
-            for message in engine_warnings():
-                message.level = ERROR
-                found.append(message)
+        texts = [message.msg for message in refused]
+        found = [message for message in found if message.msg not in texts] + refused
         found = [message for message in found if not message.is_silenced()]
         for message in found:
             if not message.is_serious():
