@@ -31,7 +31,7 @@ from tests.faults.rounds import WRITES
 from tests.faults.soaking.audit import check_restore, check_restored_files
 from tests.faults.soaking.ledgers import SIZES, Ledgers
 from tests.faults.soaking.planned_round import PlannedRound
-from tests.faults.soaking.plans import OPTIONAL, draw_plans
+from tests.faults.soaking.plans import OPTIONAL, SLOW_COPY, draw_plans
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
 from tests.support.machine import aborting_mounts_every, fuse_problem
@@ -57,7 +57,9 @@ class Soak:
         self._history = history
         self._began = time.monotonic()
         self._end: float = self._began + 60 * options.minutes
-        plans = draw_plans(options.seed, asgi=options.asgi, without=options.without)
+        # Beside a witness, a slow copy would leave no standby for the rest of the round.
+        without = [*options.without, SLOW_COPY] if options.witnesses else options.without
+        plans = draw_plans(options.seed, asgi=options.asgi, without=without)
         self._plans = islice(plans, options.first - 1, None)
 
     def run(self) -> None:
