@@ -190,7 +190,6 @@ class _Scheduler(Scheduler):
 
 
 class _Consumer(Consumer):
-    # For Huey's `_create_worker` and `_create_scheduler`.
     worker_class = _Worker
     scheduler_class = _Scheduler
 

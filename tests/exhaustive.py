@@ -109,8 +109,8 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: containers and Wagtail": [
         on_machines("test_containers.py", "test_wagtail.py"),
     ],
-    "machines: shared files": [
-        on_machines("test_files.py"),
+    "machines: shared files and tasks": [
+        on_machines("test_files.py", "test_tasks.py"),
     ],
     "bursts and crowds": [
         Tests("tests", list(BURSTS)),

@@ -12,7 +12,7 @@ import traceback
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -60,14 +60,10 @@ def test_the_actions_of_hetzner() -> None:
         assert not api._wait_for_action({"status": "error"})
 
 
-@covers("Consumer._create_worker", "Consumer._signum", "Consumer.worker_threads", "task.execute")
+@covers("Consumer._signum", "Consumer.worker_threads", "task.execute")
 def test_the_consumer_of_huey() -> None:
     huey = MemoryHuey()
-    started = Mock()
-    huey.on_startup("started")(started)
     consumer = huey.create_consumer(workers=1)
-    consumer._create_worker().initialize()
-    started.assert_called_once_with()
     ((_, thread),) = consumer.worker_threads
     assert not thread.is_alive()
 
