@@ -59,7 +59,7 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
     record = _in_sync_record(facts)
     refusals = {name: node.lease for name, node in facts.supervisors.items() if node.lease and node.lease.refusal}
     if refusing := _find_refusing(facts):
-        message = f"{refusing} refuses all writes: no other node receives them, and SYNCHRONOUS_MODE is 'strict'."
+        message = f"{refusing} refuses all writes: no other node receives them, and it does not save alone."
         yield Rule.WRITES_REFUSED.problem(message, refusing)
     elif refusals:
         for name, status in refusals.items():
