@@ -136,7 +136,9 @@ class UnconfirmedReads:
             return self.txid is not None and is_received(self.database_file, self._received, self._grant, self.txid)
         except NotOnStandby as failure:
             # A switchover also ends the role, but only after it has passed all transactions on.
-            return not self.must_wait or self._are_saved_after(failure)
+            if self.must_wait:
+                return self._are_saved_after(failure)
+            return True
 
     def _are_saved_after(self, failure: NotOnStandby) -> bool:
         """Return True once a later primary has confirmed them. Raise `failure` if none will, or not in time."""
