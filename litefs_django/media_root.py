@@ -23,15 +23,23 @@ LOCAL = "MEDIA_ROOT"  # SHARED_DIRECTORIES has None for this key if MEDIA_ROOT m
 SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
 _DEFAULTS = {field.name.upper(): field.default for field in fields(LiteFSSettings)}
 
+_waits_for_models = True
 
-def is_on_disk(alias: str) -> bool:
+
+def stop_waiting_for_models() -> None:
+    """Decide now. This process runs a command in the middle of loading the site, and never loads the rest."""
+    global _waits_for_models
+    _waits_for_models = False
+
+
+def is_on_disk(alias: str, *, if_unknown: bool = False) -> bool:
     """Return True if this entry of STORAGES is a FileSystemStorage. Its BACKEND may be a function or a lazy object."""
     with suppress(Exception):  # Django reports it
         backend = import_string(settings.STORAGES[alias]["BACKEND"])
         if isinstance(backend, type) and issubclass(backend, Storage):
             return issubclass(backend, FileSystemStorage)  # creating another kind may open a connection
         return isinstance(storages[alias], FileSystemStorage)
-    return False
+    return if_unknown
 
 
 def with_default(litefs: Any) -> Any:
@@ -54,13 +62,19 @@ def is_kept_local(litefs: Mapping[str, Any]) -> bool:
 def is_shared_by_default(litefs: Mapping[str, Any]) -> bool:
     if not settings.MEDIA_ROOT or hasattr(settings, SHARES_MEDIA_ROOT) or is_kept_local(litefs):
         return False
-    # A storage's module may import models. conf.py reads the settings again when they are loaded.
-    if not _has_copies(litefs) or not apps.models_ready or not is_on_disk("default"):
+    if not _has_copies(litefs) or not _has_uploads_on_disk():
         return False
     root = Path(os.path.abspath(settings.MEDIA_ROOT))
     listed = listed_paths(litefs)
     is_name_free = NAME not in litefs.get("SHARED_DIRECTORIES", ())
     return is_name_free and not is_in_any(root, listed) and not is_on_network(root) and not obstacle(root, litefs)
+
+
+def _has_uploads_on_disk() -> bool:
+    """A storage's module may import models. conf.py reads the settings again when they are loaded."""
+    if apps.models_ready:
+        return is_on_disk("default")
+    return not _waits_for_models and is_on_disk("default", if_unknown=True)  # a needless copy loses no file
 
 
 def _has_copies(litefs: Mapping[str, Any]) -> bool:

@@ -50,6 +50,21 @@ def test_the_default(configure: Configure, media: Path) -> None:
     assert (shared(), is_shared(media / "a"), findings()) == ({"media": media}, True, [])
 
 
+@pytest.mark.parametrize(
+    ("backend", "is_expected"),
+    [(DISK, True), ("needs_models.Storage", True), ("django.core.files.storage.InMemoryStorage", False)],
+)
+def test_a_command_that_starts_before_the_models(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, backend: str, is_expected: bool
+) -> None:
+    settings.STORAGES = {"default": {"BACKEND": backend}}
+    monkeypatch.setattr(apps, "models_ready", False)
+    monkeypatch.setattr(media_root, "_waits_for_models", True)
+    assert not media_root.is_shared_by_default(TWO_NODES)
+    media_root.stop_waiting_for_models()
+    assert media_root.is_shared_by_default(TWO_NODES) == is_expected
+
+
 def test_beside_other_directories(configure: Configure, media: Path) -> None:
     configure(TWO_NODES | {"SHARED_DIRECTORIES": {"exports": "/srv/exports"}})
     assert shared() == {"exports": Path("/srv/exports"), "media": media}
