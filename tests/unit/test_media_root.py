@@ -132,6 +132,15 @@ def test_a_mount_would_hide_more(configure: Configure, settings: Settings, media
     assert "which contains" in str(check_uploads()[0].hint)
 
 
+@pytest.mark.parametrize("has_prefix", [False, True])
+def test_a_mount_would_hide_new_static_files(
+    configure: Configure, settings: Settings, media: Path, has_prefix: bool
+) -> None:
+    settings.STATICFILES_DIRS = [("site", media) if has_prefix else media]
+    configure(TWO_NODES)
+    assert (shared(), findings()) == ({}, ["E062"])
+
+
 @pytest.mark.parametrize(
     ("path", "reason"), [("/litefs/media", 'is in LITEFS["MOUNT_PATH"]'), ("/var/lib", 'contains LITEFS["DATA_PATH"]')]
 )
