@@ -16,6 +16,8 @@ from django.http.response import HttpResponseBase
 
 from litefs_django.checks.setups import uploads_directory
 from litefs_django.checks.storages import media_prefixes
+from litefs_django.db import current_request
+from litefs_django.files import shared_reads
 from litefs_django.files.names import looks_like_page
 from litefs_django.files.signed_storage import (
     SignedStorage,
@@ -66,13 +68,21 @@ def _is_opened_by_superuser(request: HttpRequest) -> bool:
 def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """Serve a file to anyone with its signature, which also replaces the login of LoginRequiredMiddleware."""
     version = signed_version(name, request.GET.get("signature", ""))
-    if version is not None:
-        # First choose the content. If the file is replaced in between, its version has then changed, too.
-        response = _serve(request, name)
-        if needs_signature(name) and version != _signed_storage().version(name):
-            raise Http404("The file of this URL has been replaced.")
-        return response
-    return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
+    if version is None:
+        return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
+    if version:
+        # A replica may still have an earlier file. This waits for the URL's, but only for a moment.
+        _require_version(name, version)
+        if shared_reads.has_backlog():
+            current_request.leave_to_primary("This node may lack the file of the URL.")
+    response = _serve(request, name)
+    _require_version(name, version)  # the file may have been replaced before its content was chosen
+    return response
+
+
+def _require_version(name: str, version: int) -> None:
+    if needs_signature(name) and version != _signed_storage().version(name):
+        raise Http404("The file of this URL has been replaced.")
 
 
 def _has_signature(request: HttpRequest, name: str) -> bool:

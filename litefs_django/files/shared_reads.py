@@ -44,7 +44,7 @@ def find(path: str) -> SharedFile | None:
         return None
     settings = conf.get_settings()
     for name, root in settings.shared_directories:
-        if path.startswith(f"{root}/") and not shared_mounts.backlog_txid(settings.run_path):
+        if path.startswith(f"{root}/") and not has_backlog():
             store = Store(name)
             relative = path.removeprefix(os.fspath(root))
             # Async code may use a disk, but no database. A name may also not be UTF-8.
@@ -52,6 +52,11 @@ def find(path: str) -> SharedFile | None:
                 entry = _query(store, lambda tree: tree.find(relative))  # noqa: B023
                 return SharedFile(store, relative, entry) if entry and entry.is_file else None
     return None
+
+
+def has_backlog() -> bool:
+    """Return True while the mount reads any file from the primary, because this node's copy is too old."""
+    return conf.is_enabled() and bool(shared_mounts.backlog_txid(conf.get_settings().run_path))
 
 
 def _query(store: Store, read: Callable[[Tree], T]) -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import time
 from contextlib import suppress
@@ -116,7 +117,12 @@ def _of_plain_file(tree: Tree, name: str) -> int | None:
 def _with_target(root: str, name: str) -> int:
     """Ask the mount. A link shows another file when its target is replaced, so both versions count."""
     target = os.path.relpath(os.path.realpath(os.path.join(root, name)), os.path.realpath(root))
-    return sum(_through_mount(root, each) for each in {name, target})
+    version = sum(_through_mount(root, each) for each in {name, target})
+    # Only public files are served from outside, and their paths differ between releases.
+    if target == name or target.startswith("../"):
+        return version
+    # The target's name counts, too: any link on the way may be changed to lead to another file.
+    return version + int.from_bytes(hashlib.sha256(os.fsencode(target)).digest()[:8])
 
 
 def _through_mount(root: str, name: str) -> int:

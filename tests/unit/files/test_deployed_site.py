@@ -14,6 +14,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -25,8 +26,9 @@ from django.core.management import call_command
 from django.db.models.fields.files import FieldFile, FileField
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
+from litefs_django.db import current_request
 from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import actions, deployed_views, views
+from litefs_django.files import actions, deployed_views, shared_reads, views
 from litefs_django.files.deployed_views import uploaded_file
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.signed_storage import is_signed
@@ -102,6 +104,42 @@ def test_a_file_that_is_replaced_during_the_request(monkeypatch: pytest.MonkeyPa
         return serve(*arguments)
 
     monkeypatch.setattr(deployed_views, "serve_from_disk", replace_first)
+    assert download(url) == 404
+
+
+def test_a_replica_serves_no_earlier_file_for_a_new_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica is a fake: it gets the new file when the version is read, as through the mount."""
+    delete(save("a/b"))
+    url = storage.url("a/b")
+    path = Path(storage.path(save("a/b", b"of another")))
+    version = SharedStorage.version
+
+    def catch_up(self: SharedStorage, name: str) -> int:
+        if path.read_bytes() != b"new":
+            path.write_bytes(b"new")
+        return version(self, name)
+
+    monkeypatch.setattr(SharedStorage, "version", catch_up)
+    assert download(url) == b"new"
+
+    monkeypatch.setattr(shared_reads, "has_backlog", lambda: True)
+    monkeypatch.setattr(current_request, "leave_to_primary", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        download(url)
+
+
+def test_a_changed_link_on_the_way_opens_no_other_file() -> None:
+    for name in ("a/first/scan", "a/second/scan"):
+        save(name, name.encode())
+    link = Path(storage.path("a/latest"))
+    link.symlink_to("first")
+    url = storage.url("a/latest/scan")
+    assert download(url) == b"a/first/scan"
+    link.unlink()
+    link.symlink_to("second")
+    assert (download(url), download(storage.url("a/latest/scan"))) == (404, b"a/second/scan")
+    link.unlink()
+    save("a/latest/scan")
     assert download(url) == 404
 
 
