@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 import os
 import signal
 import socket
@@ -138,7 +137,7 @@ class _DirectoryProcess(Watch):
         # The process leaves the descriptor of each mount in a pair of sockets, where the next process finds it. So
         # calls wait during a restart. Between two mounts, they would see the local directory.
         self._keepers = {path: socket.socketpair(type=socket.SOCK_DGRAM) for path in paths}
-        self._responded_at = math.inf
+        self._waiting_since = time.monotonic()
         passed = {path: [descriptors[path], *(end.fileno() for end in self._keepers[path])] for path in paths}
         mounts = json.dumps([[name, str(path), *passed[path]] for path, name in paths.items()])
         command = (sys.executable, "-P", "-m", "litefs_django.directories", str(config.run_path), mounts)
@@ -156,14 +155,14 @@ class _DirectoryProcess(Watch):
         self._loop.interval = _INTERVAL_AFTER_FAULT if self.fault else _INTERVAL
         if not self.fault:
             self._last_responder = child
-            self._responded_at = time.monotonic()
+            self._waiting_since = time.monotonic()
         # A new process may need long for its first copy, so only one that has responded before is killed.
         elif child is not None and child is self._last_responder and child.is_running:
             logger.error("%s Restarting its process.", self.fault)
             self._last_responder = None
             child.send_signal(signal.SIGKILL)
-        elif time.monotonic() > self._responded_at + _MAX_WAIT:
-            self._responded_at = math.inf
+        elif time.monotonic() > self._waiting_since + _MAX_WAIT:
+            self._waiting_since = time.monotonic()
             for _, receiver in self._keepers.values():
                 with suppress(OSError):  # `end` has closed it
                     shared_mounts.drop_connection(receiver)

@@ -94,11 +94,14 @@ def test_a_deploy_waits_while_the_first_copy_makes_progress(tmp_path: Path, monk
     assert (len(reports), now[0]) == (2, 164)
 
 
-def test_calls_do_not_wait_for_ever_for_the_next_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("first_fault", ["", "it has died before its first check"])
+def test_calls_do_not_wait_for_ever_for_the_next_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_fault: str
+) -> None:
     """A pipe stands for the descriptor of the mount."""
     clock = Mock(**{"monotonic.return_value": 0})
     monkeypatch.setattr("litefs_django._litefs.supervisor.processes.directories.time", clock)
-    monkeypatch.setattr(shared_mounts, "find_fault", Mock(side_effect=["", "no answer", "no answer"]))
+    monkeypatch.setattr(shared_mounts, "find_fault", Mock(side_effect=[first_fault, "no answer", "no answer"]))
     process = _DirectoryProcess(Mock(), Mock(), {tmp_path: "media"}, {tmp_path: 0})
     monkeypatch.setattr(process, "_loop", Mock(), raising=False)
     reader, writer = os.pipe2(os.O_NONBLOCK)
