@@ -20,7 +20,7 @@ from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, Tree, as_error, split
 
 # These errors are not caused by a single file.
-_OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
+OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
 _BATCH_FILES = 500
 _MAX_STEM = 50  # characters, so that a conflict's name has less than 255 bytes
 
@@ -117,7 +117,7 @@ class _Batch:
             try:
                 self._store.add_files([file.new for file in missing], b"".join(file.content for file in missing))
             except OSError as error:
-                if error.errno in _OF_THE_CLUSTER:
+                if error.errno in OF_THE_CLUSTER:
                     raise
             else:
                 self._brought.copied += [file.name for file in missing]
@@ -140,7 +140,7 @@ def _bring(store: Store, root: Path, name: str, path: str, brought: Brought) -> 
     except UnicodeError:
         brought.failures[name] = NOT_UTF8
     except OSError as error:
-        if error.errno in _OF_THE_CLUSTER:
+        if error.errno in OF_THE_CLUSTER:
             raise
         brought.failures[name] = str(error.strerror)
 
@@ -182,7 +182,7 @@ def _bring_directory(store: Store, name: str) -> None:
     mark = _mark(f"{name}/", b"")
     if not store.has_mark(mark):
         _refuse_reserved(name)
-        _make_directories(store, f"/{name}")
+        make_directories(store, f"/{name}")
         store.change("add_marks", [mark])
 
 
@@ -197,7 +197,7 @@ def _bring_link(store: Store, root: Path, name: str, path: str, brought: Brought
     if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
         return
     _refuse_reserved(name)
-    _make_directories(store, split(f"/{name}")[0])
+    make_directories(store, split(f"/{name}")[0])
     with suppress(FileExistsError):  # compare below
         store.add_link(f"/{name}", stored, os.lstat(path).st_mtime_ns, mark)
         brought.copied.append(name)
@@ -246,7 +246,7 @@ def _is_deleted(tree: Tree, name: str) -> bool:
 def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str | None, mark: str) -> None:
     """Store a file, and create its parents."""
     _refuse_reserved(name)
-    _make_directories(store, split(f"/{name}")[0])
+    make_directories(store, split(f"/{name}")[0])
     store.save(f"/{name}", file.fileno(), entry, replaces, mark)
 
 
@@ -259,9 +259,10 @@ def _refuse_reserved(name: str) -> None:
         raise as_error(errno.EPERM)
 
 
-def _make_directories(store: Store, path: str) -> None:
+def make_directories(store: Store, path: str) -> None:
+    """Create the directory with this full path and its parents, unless they exist."""
     if store.find(path) is None:
-        _make_directories(store, split(path)[0])
+        make_directories(store, split(path)[0])
         with suppress(FileExistsError):  # another node has created it
             store.change("make_directory", path, 0o755)
 

@@ -9,9 +9,9 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import NamedTuple
 
 from django.core.management import call_command
@@ -27,7 +27,6 @@ from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, as_error
 
 _SPARE_SPACE = 256 << 20  # bytes that LiteFS keeps for the site's transactions
-_OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
 _TAKEN = "a different file has this name now. Rename or delete that one first"
 
 
@@ -108,7 +107,7 @@ def put_back(copy: Path, places: Sequence[Place]) -> Result:
             try:
                 _put_entry(copy, Store(place.directory), path, entry, result)
             except OSError as error:
-                if error.errno in _OF_THE_CLUSTER:
+                if error.errno in copying.OF_THE_CLUSTER:
                     raise
                 reason = _TAKEN if error.errno == errno.EEXIST else str(error.strerror)
                 result.failures[place.typed + path.removeprefix(place.path)] = reason
@@ -130,7 +129,7 @@ def _list(place: Place) -> list[tuple[str, Entry]]:
 def _put_entry(copy: Path, store: Store, path: str, entry: Entry, result: Result) -> None:
     """Copy one entry, and count it. Raise FileExistsError if another one has its name."""
     if entry.is_directory:
-        _make_directories(store, path)
+        copying.make_directories(store, path)
         return
     name = path.removeprefix("/")
     with tempfile.TemporaryFile(dir=copy.parent) as content:
@@ -152,10 +151,3 @@ def _put_entry(copy: Path, store: Store, path: str, entry: Entry, result: Result
         # With its version, the file's signed URLs work again.
         copying.put(store, name, content, entry, replaces=NO_FILE, mark=version_mark(marker(name), version or 0))
     result.copied += 1
-
-
-def _make_directories(store: Store, path: str) -> None:
-    for step in (*reversed(PurePosixPath(path).parents), PurePosixPath(path)):
-        if step.name and store.find(str(step)) is None:
-            with suppress(FileExistsError):  # the site has just created it
-                store.change("make_directory", str(step), 0o755)
