@@ -108,7 +108,8 @@ def obstacle(directory: Path, litefs: Mapping[str, Any]) -> str:
         'LITEFS["RUN_PATH"]': litefs.get("RUN_PATH"),
     }
     others = [*node_paths.items(), ("STATIC_ROOT", settings.STATIC_ROOT)]
-    sources = [entry[-1] if isinstance(entry, list | tuple) else entry for entry in settings.STATICFILES_DIRS]
+    entries: Any = settings.STATICFILES_DIRS  # each is a path, or a prefix and a path
+    sources = [entry[-1] if isinstance(entry, list | tuple) else entry for entry in entries]
     others += [("a directory of STATICFILES_DIRS", path) for path in sources]
     others += [("a shared directory", path) for path in listed_paths(litefs)]
     for name, given in others:
