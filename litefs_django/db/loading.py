@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand
 from django.db.utils import OperationalError
 
-from litefs_django import conf
+from litefs_django import conf, media_root
 from litefs_django._litefs.system import skipped_writes
 from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.log import logger, print_unsaved_record
@@ -112,6 +112,8 @@ def run_command_without_site() -> None:
     argv = frame.f_locals["self"].argv
     if len(argv) > 1 and argv[1] in _COMMANDS:
         _has_begun_command = True
+        media_root.stop_waiting_for_models()
+        conf.read.cache_clear()
         _leave_loader()
         _run_and_exit(import_module(f"litefs_django.management.commands.{argv[1]}").Command(), argv)
 
