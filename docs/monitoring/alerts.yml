@@ -48,7 +48,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No other node receives the writes of {{ $labels.instance }}, so no other node can take over, and the writes are lost if its disk is lost. With \"strict\", it refuses writes."
+          summary: "No other node receives the writes of {{ $labels.instance }}, so it refuses them. With a single replica, it saves them alone, and no node can take over."
           description: Run "manage.py litefs_status" on any node.
       - alert: LiteFSDiskNearlyFull
         expr: litefs_django_free_disk_bytes < 1e9

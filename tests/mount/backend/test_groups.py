@@ -210,7 +210,10 @@ def test_each_caller_waits_for_the_standby(groups: Groups, monkeypatch: pytest.M
     monkeypatch.setattr(ReceivedFile, "grant", lambda file: 7)
     monkeypatch.setattr(standby_wait, "wait_for_commit", wait := Mock(side_effect=standby_wait.NotOnStandby("gone")))
     monkeypatch.setattr(OutcomeWait, "is_saved", Mock(side_effect=[False, Undecided("time is up")]))
-    assert set(groups.run(create("a"), create("b"))) == {OperationalError, CommitOutcomeUnknown}
+    states: list[Any] = []
+    errors = groups.run(*(in_request(states, create(name)) for name in "ab"))
+    assert set(errors) == {OperationalError, CommitOutcomeUnknown}
+    assert [state.saved_commits for state in states if state.unknown_commit_error is None] == [0]
     assert [call.args[2:] for call in wait.call_args_list] == [(7, groups.txid())] * 2
 
 

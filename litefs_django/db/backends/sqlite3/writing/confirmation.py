@@ -48,6 +48,7 @@ class Commit(NamedTuple):
     txid: int
     began: float
     grant_id: int = 0
+    is_in_request: bool = False  # False for a write of a new connection's setup, which no request counts
     doubt: str = ""
     is_own_txid: bool = True
 
@@ -88,7 +89,8 @@ class Commit(NamedTuple):
         except outcome_wait.Undecided as error:
             raise as_unknown_outcome(file.alias, f"{why}, and {error}") from None
         if not is_saved:
-            current_request.record_lost_commit()
+            if self.is_in_request:
+                current_request.record_lost_commit()
             raise as_lost(file.alias, why)
         if not self.is_own_txid:
             raise as_unknown_outcome(file.alias, why)
@@ -206,7 +208,7 @@ class Confirmation:
         if txid is None:
             raise as_unknown_outcome(self._alias, "SQLite acknowledged it, but LiteFS has not recorded it")
         role.writes_file.record_transaction(has_changed_rows=has_changed_rows)
-        self.pending = Commit(role, self._grant, txid if self._grant else 0, began, self._grant_id)
+        self.pending = Commit(role, self._grant, txid if self._grant else 0, began, self._grant_id, any(self._requests))
         metrics.observe(metrics.group_size, len(self._requests), self._alias)
 
     def _set_doubt(self, why: str, began: float, was_in_transaction: bool) -> None:
@@ -217,7 +219,9 @@ class Confirmation:
         file = self._role.database_file
         # A single statement takes SQLite's lock only after `prepare`, so a program such as dbshell can come between.
         is_own_txid = was_in_transaction or is_end_of_wal(file.settings.data_path, file.path.name, txid)
-        self.pending = Commit(self._role, self._grant, txid, began, self._grant_id, why, is_own_txid)
+        self.pending = Commit(
+            self._role, self._grant, txid, began, self._grant_id, any(self._requests), why, is_own_txid
+        )
 
     def explain_failure(self, why: str) -> CommitLost | CommitOutcomeUnknown:
         """Return the error for a commit that has failed in SQLite, but may be in LiteFS. Call this without locks."""

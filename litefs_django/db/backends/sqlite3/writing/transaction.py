@@ -188,7 +188,11 @@ class Transaction:
 
     def _begin(self, kind: StatementKind, statement: Callable[[], T]) -> T:
         """Begin a write transaction: by a BEGIN or, with AUTOCOMMIT=False, for the first DML statement."""
+        request = current_request.get()
         try:
+            # The atomic() block of a page mostly only reads.
+            if kind is StatementKind.DML or request is None or request.is_write:
+                standby_wait.wait_while_missing(self._role.database_file, self._role.received_file)
             waited = self._take_writer_lock(may_skip_check=True)
             if kind is StatementKind.DML:
                 # Check before BEGIN: a refused write must leave no transaction open.
@@ -256,6 +260,7 @@ class Transaction:
 
     def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
         """Run a write in autocommit mode. SQLite commits within the statement, so it needs both locks at once."""
+        standby_wait.wait_while_missing(self._role.database_file, self._role.received_file)
         waited = self._take_writer_lock(with_commit_lock=True)
         began = time.monotonic()
         changes_before = self.connection.total_changes
@@ -299,8 +304,6 @@ class Transaction:
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
         current_request.raise_if_stopped()
-        if not self.connection.in_transaction:
-            standby_wait.wait_while_missing(self._role.database_file, self._role.received_file)
         try:
             waited = self._explain_timeout(
                 lambda: self.locks.take_writer_lock(self._role.is_unusable, with_commit_lock=with_commit_lock)
