@@ -8,12 +8,14 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from typing import Any
 
 import pytest
 from django.db import OperationalError, transaction
 
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
@@ -141,6 +143,26 @@ def test_litefs_dies_among_commits(hosts: Cluster, kills: int) -> None:
     hosts.wait_equal()
     assert not unknown
     assert sorted(hosts.primary.tags()) == sorted(saved)
+
+
+@pytest.mark.exhaustive
+def test_the_node_leads_again_before_the_commit_is_checked(
+    start_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start_cluster(2, election="static").wait_settled()
+    received = ReceivedFile(primary.run_path)
+    grant = received.grant()
+    confirm = Confirmation.confirm
+
+    def confirm_late(*args: Any, **kwargs: Any) -> None:
+        primary.kill("litefs")
+        primary.wait_for(lambda: received.grant() > grant, "it is the primary again")
+        confirm(*args, **kwargs)
+
+    hooks: list[str] = []
+    with ordering(primary, "order", hooks, lambda: monkeypatch.setattr(Confirmation, "confirm", confirm_late)) as order:
+        order.result()
+    assert primary.tags() == hooks == ["order"]
 
 
 def test_a_write_waits_for_a_standby(hosts: Cluster) -> None:

@@ -139,6 +139,8 @@ class Confirmation:
         self._received = ReceivedFile(None)
         self._grant = 0
         self._grant_id = 0
+        # True if the connection had SQLite's write lock before the current commit. A single statement has not.
+        self._had_lock = False
         # The counts before the current commit. None without WAL mode.
         self._before: _Counts | None = None
         # The requests whose writes SQLite may have committed, until they have recorded that.
@@ -150,6 +152,7 @@ class Confirmation:
 
     def prepare(self, requests: Requests) -> None:
         """Note the state that `confirm` compares with. Raise an error if the commit could not be confirmed."""
+        self._had_lock = self._role.connection.in_transaction
         self._received = self._role.received_file
         self._grant = self._received.grant()
         self._grant_id = self._received.grant_id()
@@ -180,7 +183,7 @@ class Confirmation:
         """Call this if SQLite has not committed after `prepare`."""
         self._requests = ()
 
-    def confirm(self, began: float, *, has_changed_rows: bool, was_in_transaction: bool = False) -> None:
+    def confirm(self, began: float, *, has_changed_rows: bool) -> None:
         """Check that LiteFS has the commit, and is still the primary. Set `pending`, or raise CommitOutcomeUnknown.
 
         LiteFS commits when SQLite unlocks the database, and SQLite ignores an error there. Of 2,997 commits that SQLite
@@ -196,32 +199,32 @@ class Confirmation:
             role.writes_file.record_failure(generation)
         if current is not Role.PRIMARY:
             what = "this node lost the primary role" if current is Role.REPLICA else "LiteFS stopped"
-            self._set_doubt(f"SQLite acknowledged it, but {what} at that moment", began, was_in_transaction)
+            self._set_doubt(f"SQLite acknowledged it, but {what} at that moment", began)
             return
         try:
             txid = self._find_txid() if self._grant or self._before else 0
         except (MountError, OSError) as error:
-            self._set_doubt(f"SQLite acknowledged it, but then: {str(error).rstrip('.')}", began, was_in_transaction)
+            self._set_doubt(f"SQLite acknowledged it, but then: {str(error).rstrip('.')}", began)
             return
         if self._grant and not self._is_in_same_grant():
-            raise as_unknown_outcome(self._alias, "this node lost the primary role during it, and got it back")
+            self._set_doubt("this node lost the primary role during it, and got it back", began)
+            return
         if txid is None:
             raise as_unknown_outcome(self._alias, "SQLite acknowledged it, but LiteFS has not recorded it")
         role.writes_file.record_transaction(has_changed_rows=has_changed_rows)
         self.pending = Commit(role, self._grant, txid if self._grant else 0, began, self._grant_id, any(self._requests))
         metrics.observe(metrics.group_size, len(self._requests), self._alias)
 
-    def _set_doubt(self, why: str, began: float, was_in_transaction: bool) -> None:
+    def _set_doubt(self, why: str, began: float) -> None:
         """Leave the outcome to the next primary. Raise CommitOutcomeUnknown if it could not tell."""
         txid = self._next_txid()
         if txid is None:
             raise as_unknown_outcome(self._alias, why)
         file = self._role.database_file
-        # A single statement takes SQLite's lock only after `prepare`, so a program such as dbshell can come between.
-        is_own_txid = was_in_transaction or is_end_of_wal(file.settings.data_path, file.path.name, txid)
-        self.pending = Commit(
-            self._role, self._grant, txid, began, self._grant_id, any(self._requests), why, is_own_txid
-        )
+        # Without the lock, a program such as dbshell can have committed since `prepare`.
+        is_own_txid = self._had_lock or is_end_of_wal(file.settings.data_path, file.path.name, txid)
+        commit = Commit(self._role, self._grant, txid, began, self._grant_id, any(self._requests))
+        self.pending = commit._replace(doubt=why, is_own_txid=is_own_txid)
 
     def explain_failure(self, why: str) -> CommitLost | CommitOutcomeUnknown:
         """Return the error for a commit that has failed in SQLite, but may be in LiteFS. Call this without locks."""
@@ -233,9 +236,10 @@ class Confirmation:
 
     def _next_txid(self) -> int | None:
         """Return the lowest TXID that the current commit can have in its grant; None if either is unknown."""
-        if not self._grant or self._before is None or not self._is_in_same_grant():
+        if not self._grant or self._before is None:
             return None
-        return self._before.txid + 1
+        # LiteFS needs SQLite's write lock between two grants (v0.5.14, store.go: monitorLease).
+        return self._before.txid + 1 if self._had_lock or self._is_in_same_grant() else None
 
     def _is_in_same_grant(self) -> bool:
         """Return False if this node has begun another grant since `prepare`, as after a pause of this process."""

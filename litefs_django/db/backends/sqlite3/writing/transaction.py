@@ -254,8 +254,7 @@ class Transaction:
         if not self.connection.in_transaction:
             # The next writer may begin. It cannot commit before this commit is confirmed.
             self.locks.release_writer_lock()
-            has_changed_rows = self.connection.total_changes != changes_before
-            self.confirmation.confirm(began, has_changed_rows=has_changed_rows, was_in_transaction=True)
+            self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
         return result
 
     def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
