@@ -161,7 +161,7 @@ def _unfit_files(root: Path) -> Iterator[str]:
             if name != name.encode(errors="replace").decode():
                 yield f"{str(path)!a} (its name is not UTF-8)"
             elif name in directories and not path.resolve().is_relative_to(root):
-                yield f"{path} (a link to another directory)"
+                yield f"{path} (a link to a directory outside)"
             elif name in files and path.lstat().st_size > _MAX_FILE_SIZE:
                 yield f"{path} (larger than 1 GiB)"
         # The mount would hide a network's disk, and copy all its files.

@@ -82,8 +82,13 @@ def _findings() -> Iterator[Finding]:
         yield from _findings_while_disabled()
         return
     refuse_litefs_on_windows()
+    refused = _refusals()
+    texts = [message.msg for message in refused]
     for subject in SUBJECTS:
         messages = run_checks(tags=[f"litefs_{subject}"], include_deployment_checks=True)
+        messages = [message for message in messages if message.msg not in texts]
+        if subject == "project":
+            messages += refused
         problems = _as_findings(subject, sorted(messages, key=lambda message: str(message.id)))
         yield from problems
         if subject == "settings" and check_settings():  # all other checks need valid settings
@@ -104,6 +109,15 @@ def _findings() -> Iterator[Finding]:
 
             findings.append(check_signed_call())
         yield from findings
+
+
+def _refusals() -> list[CheckMessage]:
+    """Return the errors with which litefs_run would refuse this node, although they are no errors of `check`."""
+    if sys.platform != "linux" or check_settings() or is_own_litefs(conf.read()):
+        return []
+    from litefs_django.checks.starting import refusals
+
+    return list(refusals(conf.read(), restores=conf.read().backup is not None))
 
 
 def _findings_while_disabled() -> Iterator[Finding]:

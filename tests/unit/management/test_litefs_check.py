@@ -105,3 +105,11 @@ def test_silenced_checks(one_node: dict[str, Any], configure: Configure) -> None
     assert "litefs_django.W031" in [finding["id"] for finding in findings()]
     with override_settings(SILENCED_SYSTEM_CHECKS=["litefs_django.W031"]):
         assert "litefs_django.W031" not in [finding["id"] for finding in findings()]
+
+
+def test_what_litefs_run_refuses_is_an_error(one_node: dict[str, Any], settings: Settings, tmp_path: Path) -> None:
+    settings.BASE_DIR = tmp_path
+    (tmp_path / "db.sqlite3").write_bytes(bytes(8192))
+    code, printed = run()
+    assert code == 1
+    assert re.search(r"^error +project +\(litefs_django.E070\)", printed, re.MULTILINE)
