@@ -69,6 +69,7 @@ CONTROL_REQUESTS = {
     "leaving",
     "promote",
     "secret_keys",
+    "starts_jobs",
     "status",
     "unreachable",
 }
