@@ -104,24 +104,40 @@ class DatabaseStorage(SqliteStorage):
         """Return the next task and its id in the schedule."""
         if not self.enqueued_items(limit=1):
             return None, None
-        with self.db(commit=True) as cursor:
+        with self._reserving(has_begun=False) as (cursor, receipt):
             data = self.dequeue()
             if data is None:
                 return None, None
-            values = self.name, data, _RUNNING
-            cursor.execute("INSERT INTO schedule (queue, data, timestamp) VALUES (?, ?, ?)", values)
-            return data, cursor.lastrowid
+            values = receipt, self.name, data, _RUNNING
+            cursor.execute("INSERT INTO schedule (id, queue, data, timestamp) VALUES (?, ?, ?, ?)", values)
+            return data, receipt
 
     def reserve_interrupted(self) -> tuple[bytes | None, int | None]:
         """Return a task that was interrupted, and its id in the schedule."""
         self.write_postponed()
         sql = "SELECT data, id FROM schedule WHERE queue = ? AND timestamp = ? ORDER BY id LIMIT 1"
-        for data, receipt in self.sql(sql, [self.name, _INTERRUPTED], results=True):
-            with self.db(commit=True) as cursor:
-                cursor.execute(_SET_TIMESTAMP, [_RUNNING, receipt, _INTERRUPTED])
+        for data, old_receipt in self.sql(sql, [self.name, _INTERRUPTED], results=True):
+            with self._reserving(has_begun=True) as (cursor, receipt):
+                take = "UPDATE schedule SET id = ?, timestamp = ? WHERE id = ? AND timestamp = ?"
+                cursor.execute(take, [receipt, _RUNNING, old_receipt, _INTERRUPTED])
                 if cursor.rowcount:  # otherwise, another worker has it
                     return data, receipt
         return None, None
+
+    @contextmanager
+    def _reserving(self, *, has_begun: bool) -> Iterator[tuple[Any, int]]:
+        """Yield a cursor in a transaction, and a new receipt. Give the task back if the commit's outcome is unknown.
+
+        SQLite would choose the same id again after a lost commit, and another worker's task would be given back.
+        """
+        receipt = 0
+        try:
+            with self.db(commit=True) as cursor:
+                receipt = time.time_ns()
+                yield cursor, receipt
+        except CommitOutcomeUnknown:
+            self.give_back(receipt, has_begun=has_begun)
+            raise
 
     def ack(self, receipt: int) -> None:
         """Delete a task that has ended. After an import, a task that still waits can have its id."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from litefs_django import huey as module
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.unfinished_requests import Kind
 from litefs_django._litefs.unfinished_tasks import Drain, counted_as
+from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.huey import DatabaseHuey
 from tests.unit.database import django_db_setup
 
@@ -64,12 +65,44 @@ def test_a_task_is_saved_with_the_data_of_its_transaction(huey: DatabaseHuey) ->
     assert huey.dequeue() is None
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_a_task_is_taken_once_after_an_unknown_outcome(
+    huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch, is_saved: bool, is_interrupted: bool
+) -> None:
+    @contextmanager
+    def atomic() -> Iterator[None]:
+        is_outermost = not connection.in_atomic_block
+        with transaction.atomic():
+            yield
+            if is_outermost:
+                transaction.set_rollback(not is_saved)
+        if is_outermost:
+            raise CommitOutcomeUnknown("No standby.")
+
+    huey.task()(lambda: None)()
+    if is_interrupted:
+        huey.dequeue()
+        huey.create_consumer()
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "transaction", Mock(atomic=atomic))
+        with pytest.raises(CommitOutcomeUnknown):
+            huey.dequeue()
+    other_worker = DatabaseHuey("tests")
+    other_worker._registry = huey._registry
+    taken = [other_worker.dequeue(), huey.dequeue()]
+    huey.read_schedule()
+    taken.append(huey.dequeue())
+    assert [getattr(task, "has_begun", False) for task in taken if task] == [is_interrupted]
+
+
 def test_a_task_that_ends_after_an_import_leaves_the_one_that_has_its_id(huey: DatabaseHuey) -> None:
     name = huey.task()(lambda name: name)
     name("running")
     running = huey.dequeue()
     huey.storage.flush_schedule()
     huey.add_schedule(name.s("imported", delay=3600))
+    huey.storage.sql("UPDATE schedule SET id = ?", [running.receipt], commit=True)
     huey.storage.give_back(running.receipt, has_begun=False)
     huey.storage.write_postponed()
     huey.ack(running)
