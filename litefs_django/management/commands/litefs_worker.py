@@ -12,7 +12,6 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import router
 
 from litefs_django import conf
-from litefs_django._litefs.system.node_file import name_digest
 from litefs_django.management.windows import refuse_litefs_on_windows
 from litefs_django.worker_crashes import (
     MAX_CRASHES,
@@ -56,8 +55,16 @@ class Command(DatabaseWorker):
             raise CommandError('INSTALLED_APPS lacks "django_tasks_db". Install django-tasks-db, and add it there.')
         if options["exclude_queues"] and "*" not in options["queue_name"].split(","):
             raise CommandError("--exclude-queues can only be used with --queue-name=*")
-        if not options["reload"]:  # the reloader runs this method in two processes
-            self._lock = _lock_queues(options["backend_name"], options["queue_name"], options["exclude_queues"])
+        if options["reload"] or not conf.is_enabled():  # the reloader runs this method in two processes
+            self._work(options)
+            return
+        from litefs_django.management.queue_locks import locked_queues  # needs Linux
+
+        run_path = conf.get_settings().run_path
+        with locked_queues(run_path, options["backend_name"], options["queue_name"], options["exclude_queues"]):
+            self._work(options)
+
+    def _work(self, options: dict[str, Any]) -> None:
         self.configure_logging(options["verbosity"])
         run_id = current_run_id()
         for result in _running_tasks(options["backend_name"], options["queue_name"], options["exclude_queues"]):
@@ -100,21 +107,6 @@ def _has_crashed_too_often(worker_ids: list[str], run_id: str) -> bool:
     run_ids = [worker_id.rpartition("@")[2] for worker_id in worker_ids if "@" in worker_id]
     crashes = [earlier == later for earlier, later in pairwise([*run_ids, run_id])]
     return sum(crashes) >= MAX_CRASHES and crashes[-1]
-
-
-def _lock_queues(backend: str, queues: str, excluded: str) -> object:
-    """Return a lock that is held until it is deleted. Raise CommandError if another worker has it."""
-    if not conf.is_enabled():
-        return None
-    from litefs_django._litefs.system.file_lock import FileLock  # needs Linux
-
-    lock = FileLock(conf.get_settings().run_path / f"worker-{name_digest(f'{backend} {queues} {excluded}'):x}")
-    if not lock.acquire(0):
-        raise CommandError(
-            f"Another litefs_worker runs for --queue-name {queues}. A second one would take its running task for "
-            "interrupted. Stop that worker first, or choose another queue."
-        )
-    return lock
 
 
 def _running_tasks(backend: str, queues: str, excluded: str) -> list[Any]:
