@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from litefs_django._litefs.unfinished_requests import Gate, Kind, RunningRequest
@@ -31,12 +31,20 @@ def counted_as(kind: Kind, run_path: Path) -> Iterator[bool]:
         yield not running.is_held_back(kind)
 
 
+def are_jobs_held_back(run_path: Path) -> bool:
+    """Return True while a planned change lets no cron job start on this node."""
+    with suppress(FileNotFoundError), closing(RunningRequest(run_path)) as request:
+        return request.is_held_back(Kind.JOB)
+    return False
+
+
 class Drain:
-    """Keeps new tasks from starting, from now until `close`. No method blocks."""
+    """Keeps new tasks from starting until `close`, except while `find_running` waits for a job. No method blocks."""
 
     def __init__(self, run_path: Path) -> None:
         self._deadline = time.monotonic() + TIMEOUT
         self._gate: Gate | None = None
+        self._waits_for_tasks = False
         try:
             self._gate = Gate(run_path)
         except OSError:  # a cleaner of old files has removed the file; the stop must go on
@@ -52,10 +60,7 @@ class Drain:
         return self._gate is not None and self._gate.has_running(Kind.TASK)
 
     def has_jobs(self) -> bool:
-        """Return True while a cron job runs. Once none does, keep new ones from starting.
-
-        They are not held back earlier, because the other nodes wait less than a minute for this one to start a job.
-        """
+        """Return True while a cron job runs. Once none does, keep new ones from starting."""
         if self._gate is None:
             return False
         if not self._gate.has_running(Kind.JOB):
@@ -67,8 +72,19 @@ class Drain:
             self._gate.hold_back(Kind.JOB)
 
     def find_running(self) -> str:
-        """Return "a task" or "a cron job" while one runs; otherwise ""."""
-        if self.has_tasks():
+        """Return "a task" or "a cron job" while one runs; otherwise "".
+
+        Jobs come first, and the queue moves meanwhile, because a job may wait for a task. A job that starts later does
+        not end the wait for the tasks: with frequent jobs, new tasks would start for ever.
+        """
+        if self._gate is None:
+            return ""
+        if not self._waits_for_tasks and self._gate.has_running(Kind.JOB):
+            self._gate.let_through(Kind.TASK)
+            return "a cron job"
+        self._gate.hold_back(Kind.TASK)
+        self._waits_for_tasks = self.has_tasks()
+        if self._waits_for_tasks:
             return "a task"
         return "a cron job" if self.has_jobs() else ""
 

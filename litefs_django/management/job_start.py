@@ -21,14 +21,19 @@ from litefs_django import conf, node
 from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.databases.mount import NAMESPACE_HINT
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.db.command_output import as_sentence
 from litefs_django.db.job_claims import MAX_WAIT, JobRun
 from litefs_django.management.base import require_settings
+from litefs_django.management.job_timer import Timer
 
 # Seconds.
 _INTERVAL = 0.2
 _PATIENCE = 50.0  # for a working primary to claim the run; less than a minute, when cron may start the next
 _MAX_SILENCE = 10.0  # of a working primary; LiteFS sends a heartbeat each second
+_ANSWER_TIMEOUT = 4.0
 
 
 class _State(Enum):
@@ -69,6 +74,17 @@ class _LastStart:
         return self.is_recorded and self._read() not in (None, self._own)
 
 
+def _starts_jobs(primary: str) -> bool:
+    """Return False if the primary stops, hands over its role, or does not answer. Its LiteFS would not tell."""
+    settings = conf.get_settings()
+    if is_own_litefs(settings):
+        return True
+    try:
+        return bool(ask_node(peers_from_settings(settings), primary, "starts_jobs", timeout=_ANSWER_TIMEOUT))
+    except SupervisorError:
+        return False
+
+
 class JobStart:
     """The wait of one start of `command` on this node. `due` is a Unix time.
 
@@ -99,14 +115,14 @@ class JobStart:
         self._obstacle = ""  # why the job has not started yet
         self.claimant: str | None = None
 
-    def wait(self, running: ExitStack, report: Callable[[str], None]) -> bool:
+    def wait(self, running: ExitStack, report: Callable[[str], None], timer: Timer | None = None) -> bool:
         """Return True if this node must start the job; `running` then has the context of `counted`.
 
         Return False if another node is responsible. Raise CommandError if the job may have run on no node.
         """
         reported = ""
-        while (state := self._look(running)) is _State.UNDECIDED:
-            if self._is_over():
+        while (state := self._look(running, timer)) is _State.UNDECIDED:
+            if self._is_over() or (timer and timer.is_next_due()):
                 if self._has_seen_change:
                     raise self._error(self._obstacle)
                 # One primary has worked all the time. As on one machine, only its own cron decides.
@@ -126,10 +142,14 @@ class JobStart:
             return True
         now = time.monotonic()
         if self._primary is not None and now > self._primary_since + _PATIENCE:
-            return True
+            if _starts_jobs(self._primary):
+                return True
+            self._wait_without_primary("the primary is changing.")
         return now > self._began + (MAX_WAIT if self._last_start.is_recorded else _PATIENCE)
 
-    def _look(self, running: ExitStack) -> _State:
+    def _look(self, running: ExitStack, timer: Timer | None) -> _State:
+        if timer:
+            timer.give_way()
         require_settings()  # the node may have been upgraded meanwhile
         status = node.status()
         assert status is not None
@@ -149,6 +169,9 @@ class JobStart:
             if self._uses_claims() and not self._run.claim():
                 self.claimant = self._run.find_claimant()
                 return _State.NOT_MINE
+            # A commit also succeeds if the next primary has it. That one leaves the run to this node, which reports it.
+            if not node.is_primary():
+                return self._wait_without_primary("this node has lost the primary role.")
             running.enter_context(attempt.pop_all())
         return _State.MINE
 

@@ -81,6 +81,7 @@ class ControlRequests:
             "stop": partial(request_stop, self.config.name),
             "reload": lambda request, report: self.app.request_reload(),
             "commands": lambda request, report: self.primary_commands.are_running,
+            "starts_jobs": lambda request, report: self.switchovers.starts_jobs(),
             "members": self.litefs.lease.change_members,
             "accept_data_loss": self._accept_data_loss,
         }

@@ -10,10 +10,10 @@ from pathlib import Path
 from django.utils import timezone
 
 from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.systemd import parse_next_run
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
-from litefs_django.deploy.common.schedule import parse_next_run
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 # Each hour of each day. With a zone, systemd would skip the hour that is repeated in autumn.
@@ -30,9 +29,3 @@ def _is_zone(word: str) -> bool:
 def in_zone(when: str, zone: str) -> str:
     """Add the zone, if there is one, to a time that needs it."""
     return f"{when.strip()} {zone}" if zone and _lacks_zone(when) else when
-
-
-def parse_next_run(text: str) -> datetime | None:
-    """Return the next time in the output of `systemd-analyze calendar`; None for never."""
-    found = re.search(r"Next elapse:.*?(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", text, re.DOTALL)
-    return datetime.fromisoformat(found[1]).replace(tzinfo=UTC) if found else None

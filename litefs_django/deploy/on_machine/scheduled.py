@@ -6,16 +6,14 @@ A record is a file with the unit's name. It has a version, systemd's result and 
 from __future__ import annotations
 
 import re
-import subprocess
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
-from functools import lru_cache
 from typing import NamedTuple
 
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.system.systemd import next_run
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.schedule import parse_next_run
 
 _VERSION = "1"
 _PATIENCE = 600.0  # seconds; a frequent command may miss some runs
@@ -83,13 +81,4 @@ def _is_overdue(unit: str, began: int) -> bool:
         return False
     timer = (layout.UNITS / f"{unit}.timer").read_text()  # from templates/scheduled.timer
     times = re.findall("^OnCalendar=(.+)", timer, re.MULTILINE)
-    return any(_next_run(when, began) < time.time() for when in times)
-
-
-@lru_cache
-def _next_run(when: str, after: int) -> float:
-    """Return the first Unix time after `after` that matches the OnCalendar expression, or infinity."""
-    command = ["systemd-analyze", "calendar", f"--base-time=@{after}", "--", when]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-    found = parse_next_run(result.stdout)
-    return found.timestamp() if found else float("inf")
+    return any(next_run(when, began) < time.time() for when in times)

@@ -20,6 +20,7 @@ from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.job_start import JobStart
+from litefs_django.management.job_timer import Timer
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 _ANSWER_TIMEOUT = 1.0  # seconds
@@ -44,7 +45,9 @@ class Command(LiteFSCommand):
     def handle(self, *, name: str, arguments: list[str], **options: object) -> None:
         refuse_litefs_on_windows()
         marker = os.environ.pop("LITEFS_SKIPPED_FILE", "")
-        timer = _Timer(Path(marker)) if marker else None
+        hold = os.environ.pop("LITEFS_HOLD_FILE", "")
+        calendar = os.environ.pop("LITEFS_CALENDAR", "")
+        timer = Timer(Path(marker), hold, calendar) if marker else None
         with ExitStack() as running:
             if self._must_run([name, *arguments], timer, running):
                 if timer:
@@ -52,13 +55,13 @@ class Command(LiteFSCommand):
                 with confirmed_reads(conf.databases()):
                     _run(name, arguments)
 
-    def _must_run(self, command: list[str], timer: _Timer | None, running: ExitStack) -> bool:
+    def _must_run(self, command: list[str], timer: Timer | None, running: ExitStack) -> bool:
         """Return True if this node must run the command. Wait until that is decided."""
         if not _may_become_primary():
             return _is_primary(command[0])
         start = JobStart(command, timer.due if timer else self._start_time(), partial(_counted, command[0]))
         try:
-            must_run = start.wait(running, self._report)
+            must_run = start.wait(running, self._report, timer)
         except CommandError:
             if timer:
                 timer.record_miss()
@@ -80,30 +83,6 @@ class Command(LiteFSCommand):
         # Cron would mail each line.
         if self.stdout.isatty() or self.verbosity > 1:
             self.log(text)
-
-
-class _Timer:
-    """The file through which a timer of litefs_deploy learns what has happened (templates/scheduled.service).
-
-    It is empty while this node has not started the command. The unit then keeps its last result.
-    """
-
-    def __init__(self, marker: Path) -> None:
-        self._marker = marker
-        # systemd creates the directory when the timer fires. A deploy may have delayed this process since.
-        self.due = marker.parent.stat().st_mtime
-        marker.touch()
-        # scheduled.py reads this time, too.
-        os.utime(marker.parent, (self.due, self.due))
-
-    def record_start(self) -> None:
-        self._marker.unlink()
-        os.utime(self._marker.parent, (self.due, self.due))
-
-    def record_miss(self) -> None:
-        """Let the unit record a failure at the due time. If another node has run the command, its result is later."""
-        self._marker.write_text("missed")
-        os.utime(self._marker, (self.due, self.due))
 
 
 def _may_become_primary() -> bool:

@@ -21,6 +21,7 @@ while not (directory / "end").exists():
     time.sleep(0.02)
 Tag.objects.get_or_create(name="billed")
 """
+ASK = "from litefs_django.management.job_start import _starts_jobs as ask; print(ask({!r}), ask({!r}))"
 
 
 def job(directory: Path) -> list[str]:
@@ -45,6 +46,8 @@ def test_a_switchover_lets_a_job_finish_and_starts_it_no_more(cluster: Cluster, 
     assert f"{old.name!r} has just started it" in new.succeed(*job(tmp_path))
     assert (tmp_path / "starts").read_text() == "x"
     assert new.tags() == ["meanwhile", "billed"]
+    # A replica asks this before it gives up a run.
+    assert other.succeed("shell", "--no-imports", "--command", ASK.format(old.name, new.name)) == "False True\n"
     # A second start on one node is a second run.
     new.succeed(*job(tmp_path))
     assert (tmp_path / "starts").read_text() == "xx"

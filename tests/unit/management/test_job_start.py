@@ -13,10 +13,11 @@ from django.core.management.base import CommandError
 from django.db import OperationalError
 
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management import job_start
-from litefs_django.management.commands.litefs_on_primary import _Timer
+from litefs_django.management import job_start, job_timer
 from litefs_django.management.job_start import JobStart
+from litefs_django.management.job_timer import Timer
 
 DUE = 1_900_000_000.0
 PRIMARY = NodeStatus(name="web2", role="primary", primary="web2", lag=0.0)
@@ -35,13 +36,16 @@ class Site:
         self.now = 0.0
         self.status: Callable[[float], NodeStatus] = lambda now: replica()
         self.is_held_back: Callable[[float], bool] = lambda now: False
+        self.ask_primary = Mock(side_effect=lambda *arguments, timeout: not self.is_held_back(self.now))
         self.run = Mock(node="web2", alias="default")
         self.run.find_claimant.return_value = None
         self.tables = ["auth_user"]
         self.settings = Mock(run_path=run_path, has_fixed_primary=False)
         fakes = {
             "time": Mock(monotonic=lambda: self.now, sleep=self._sleep),
-            "node": Mock(status=lambda: self.status(self.now), primary=self._primary),
+            "node": Mock(status=lambda: self.status(self.now), primary=self._primary, is_primary=self._is_primary),
+            "ask_node": self.ask_primary,
+            "peers_from_settings": Mock(),
             "conf": Mock(get_settings=lambda: self.settings, databases=lambda: {"default": {}}),
             "connections": {"default": Mock(introspection=Mock(table_names=lambda: self.tables))},
             "JobRun": Mock(return_value=self.run),
@@ -54,6 +58,9 @@ class Site:
     def _sleep(self, seconds: float) -> None:
         self.now += 5
 
+    def _is_primary(self) -> bool:
+        return self.status(self.now).is_primary
+
     def _primary(self) -> NodeStatus | None:
         name = self.status(self.now).primary
         return NodeStatus(name=name) if name else None
@@ -61,8 +68,8 @@ class Site:
     def start(self, due: float = DUE) -> JobStart:
         return JobStart(["bill"], due, lambda: nullcontext(not self.is_held_back(self.now)))
 
-    def wait(self, start: JobStart | None = None) -> bool:
-        return (start or self.start()).wait(ExitStack(), lambda text: None)
+    def wait(self, start: JobStart | None = None, timer: Timer | None = None) -> bool:
+        return (start or self.start()).wait(ExitStack(), lambda text: None, timer)
 
 
 @pytest.fixture
@@ -100,6 +107,56 @@ def test_a_missed_run_is_an_error(web2: Site, status: Callable[[float], NodeStat
     with pytest.raises(CommandError, match=f"bill did not run on node 'web2': {reason}"):
         web2.wait()
     assert web2.now == seconds
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_replica_waits_while_the_primary_leaves(web2: Site, answers: bool) -> None:
+    web2.status = lambda now: replica() if now < 300 else PRIMARY
+    web2.is_held_back = lambda now: now < 300
+    if not answers:
+        web2.ask_primary.side_effect = SupervisorError("litefs_run of web1 did not answer.")
+    assert web2.wait()
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_node_that_loses_the_role_in_its_claim_starts_nothing_as_a_replica(web2: Site, returns: bool) -> None:
+    def claim() -> bool:
+        web2.now += 10
+        return True
+
+    web2.run.claim.side_effect = claim
+    web2.status = lambda now: PRIMARY if now < 5 or (returns and now >= 30) else replica()
+    if returns:
+        assert web2.wait()
+        assert web2.now == 40
+    else:
+        with pytest.raises(CommandError, match="bill did not run"):
+            web2.wait()
+
+
+def test_a_unit_ends_before_its_timer_is_due_again(web2: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    unit = tmp_path / "unit"
+    unit.mkdir()
+    os.utime(unit, (DUE - 0.004, DUE - 0.004))
+    monkeypatch.setattr(job_timer, "next_run", lambda when, after: (after // int(when) + 1) * int(when))
+    monkeypatch.setattr(job_timer, "time", Mock(time=lambda: DUE + web2.now - 1))
+    web2.status = lambda now: ORPHAN
+    with pytest.raises(CommandError, match="no primary is known"):
+        web2.wait(timer=Timer(unit / "skipped", "", "400"))
+    assert web2.now == 400
+
+
+def test_a_waiting_unit_gives_way_to_a_deploy(web2: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def status(now: float) -> NodeStatus:
+        if now == 100:
+            (tmp_path / "hold").touch()
+        return ORPHAN if now <= 100 else PRIMARY
+
+    monkeypatch.setattr(job_timer, "next_run", lambda when, after: float("inf"))
+    web2.status = status
+    with pytest.raises(SystemExit, match="75"):
+        web2.wait(timer=Timer(tmp_path / "skipped", str(tmp_path / "hold"), "daily"))
+    assert not web2.run.claim.called
 
 
 def test_only_the_latest_start_waits(web2: Site) -> None:
@@ -151,7 +208,7 @@ def test_old_starts_are_forgotten(web2: Site, tmp_path: Path) -> None:
 def test_a_timer_is_due_when_it_has_fired(tmp_path: Path) -> None:
     os.utime(tmp_path, (DUE, DUE))
     marker = tmp_path / "skipped"
-    timer = _Timer(marker)
+    timer = Timer(marker, "", "daily")
     assert (timer.due, marker.read_text()) == (DUE, "")
     timer.record_miss()
     assert (marker.stat().st_mtime, marker.read_text()) == (DUE, "missed")

@@ -173,6 +173,13 @@ class SwitchoverCoordinator:
                 report(f"waiting for {running} to end")
             time.sleep(_TASK_INTERVAL)
 
+    def starts_jobs(self) -> bool:
+        """Return True if this node is the primary, and no planned change holds cron jobs back."""
+        if self.is_stopping or unfinished_tasks.are_jobs_held_back(self._config.run_path):
+            return False
+        # Ask LiteFS last: a switchover may have just ended.
+        return self._find_primary() == self._config.name
+
     def is_fit_to_wait(self) -> bool:
         """Return True if this node is the primary, and can serve the site until a task has ended. Does not block."""
         if not self._litefs.mount_report.is_primary:

@@ -83,6 +83,10 @@ def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path
     commands = Mock()
     switchovers = coordinator.SwitchoverCoordinator(node, Mock(), commands)
 
+    node.config.peers.client.return_value.info.return_value.is_primary = True
+    starts_jobs = []
+    switchover.run.side_effect = lambda: starts_jobs.append(switchovers.starts_jobs())
+
     def report(text: str) -> None:
         assert text.startswith("waiting for a ")
         assert not commands.pause.called
@@ -104,5 +108,7 @@ def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path
             with pytest.raises(SupervisorError, match="is still the primary"):
                 switchovers.switch_over("web2", report)
     assert switchover.run.called == commands.pause.called == (event in ("end", "defect"))
+    assert not any(starts_jobs)
+    assert switchovers.starts_jobs() == (event != "stop")
     with unfinished_tasks.counted_as(kind, tmp_path) as may_start:
         assert may_start
