@@ -38,7 +38,8 @@ class Module:
                 self.imports[alias.asname] = path
             else:
                 first = alias.name.partition(".")[0]
-                self.imports[first] = prefix + first
+                # A second import of a name is for a later version of the package.
+                self.imports.setdefault(first, prefix + first)
 
     def foreign_name(self, node: ast.expr) -> str:
         """Return the full name of an expression like `base.Handler`, or "" if it begins with no foreign import."""
