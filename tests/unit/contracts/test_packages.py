@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import traceback
 from contextlib import closing
@@ -16,6 +17,7 @@ from unittest.mock import patch
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.core.files.uploadedfile import TemporaryUploadedFile
 from huey import MemoryHuey
 from lexicon._private.discovery import find_providers, load_provider_module
 from lexicon.config import ConfigResolver
@@ -77,6 +79,22 @@ def test_the_consumer_of_huey() -> None:
     task = huey.task()(lambda: "original").s()
     task.execute = lambda: "replaced"
     assert huey.execute(task) == "replaced"
+
+
+@covers("Huey._registry")
+def test_the_periodic_tasks_of_huey() -> None:
+    huey = MemoryHuey()
+    assert not huey._registry.periodic_tasks
+    huey.periodic_task(lambda moment: True, name="report")(lambda: None)
+    assert [task.name for task in huey._registry.periodic_tasks] == ["report"]
+
+
+@covers("settings.FILE_UPLOAD_TEMP_DIR")
+def test_django_reads_the_directory_for_each_large_upload(settings: Any, tmp_path: Path) -> None:
+    for directory, expected in ((tmp_path, tmp_path), (None, Path(tempfile.gettempdir()))):
+        settings.FILE_UPLOAD_TEMP_DIR = directory
+        with TemporaryUploadedFile("a.txt", "text/plain", 0, None) as upload:
+            assert Path(upload.temporary_file_path()).parent == expected
 
 
 @covers("MmapedDict")
