@@ -1,6 +1,6 @@
 """Decides which commits are saved after this node has lost the lease (DESIGN.md, "The outcome of a last commit").
 
-The lease process publishes that in a file in RUN_PATH, for which the commits of the application wait.
+The lease process publishes the result in a file in RUN_PATH. The application's commits wait for it.
 """
 
 from __future__ import annotations
