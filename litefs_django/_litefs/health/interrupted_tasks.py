@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.system.paths import exists
 
 DIRECTORY = "interrupted"
 
@@ -51,7 +52,7 @@ def dismiss(data_path: Path) -> list[str]:
 
 def _paths(data_path: Path) -> list[Path]:
     directory = data_path / DIRECTORY
-    return [directory / name for name in os.listdir(directory)] if directory.exists() else []
+    return [directory / name for name in os.listdir(directory)] if exists(directory) else []
 
 
 def _describe(path: Path) -> str:

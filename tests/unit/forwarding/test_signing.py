@@ -108,10 +108,10 @@ def test_format_has_not_changed() -> None:
     hop = SIGNER.sign(replace(HOP, nonce="n1"), REQUEST)
     assert hop == (
         "WyJ3ZWIyIiwgIndlYjEiLCAiaHR0cHMiLCAiMjAzLjAuMTEzLjciLCAiYWIxMiIsIDE4MDAwMDAwMDAuMCwgMTgwMDAwMDAxMC4wLCAibjEiXQ"
-        ".AdhToEdzk1AlDgrwopD0ajfmB_FpziMC6jmdEIlkDCI"
+        ".oeR0xR5Ue2okSCqG3-1ssOy8pW3k-WHCihlsjeqWXvY"
     )
-    assert SIGNER.sign_refusal(hop) == "cdhNUeoSHkGjACTVD8tPWKIxVJ1CeC8hmZjRtenJG6A"
-    assert SIGNER.decrypt("k_DZ2Ax28zAvcjGk.AnuXLpJQ7WUnaAUrvnmrqK8-5FE", hop) == b"data"
+    assert SIGNER.sign_refusal(hop) == "L_ZNYOS4dhplb_TzjvaaC5OP-SqbQGYDbbuPDGtbA8w"
+    assert SIGNER.decrypt("v8d1sDt5Ny9WzSQe.Zk7vXilnlrk1sifTLadrXOQ9aso", hop) == b"data"
 
 
 def test_window() -> None:

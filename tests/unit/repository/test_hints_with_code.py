@@ -27,6 +27,7 @@ OTHER_TESTS = {
     "check_workers W131": "test_the_lines_for_celery",
     "engine_hint": "test_the_hint_for_another_engine",
     "fix": "test_links_in_stored_text_and_their_fix",
+    "maintenance_warnings": "test_the_hints_for_packages",
     "package_warnings": "test_the_hints_for_packages",
     "read": "test_the_hint_for_missing_settings",
     "summarize": "test_the_hints_can_be_pasted_in_their_order",

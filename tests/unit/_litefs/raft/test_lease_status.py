@@ -24,7 +24,7 @@ FIRST: dict[str, Any] = {
         "cluster_id": "LFSC1",
         "grants": 1,
         "lease": {"session": "s1", "node": "web1", "value": "{}", "ttl": 3.0, "grant": 1, "renewals": 4},
-        "starts": [{"grant": 1, "node": "web1", "positions": {}}],
+        "starts": [{"grant": 1, "node": "web1", "positions": {}, "session": "s1", "is_confirmed": True}],
     },
     "local_lease": {"session": "s1", "grant": 1, "deadline": 100.0},
 }

@@ -167,7 +167,7 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     assert struct.unpack("=14Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1, 1000)
 
 
-@pytest.mark.parametrize(("version", "words"), [(7, 10), (9, 14), (11, 14)], ids=["shorter", "older", "newer"])
+@pytest.mark.parametrize(("version", "words"), [(7, 10), (10, 14), (12, 14)], ids=["shorter", "older", "newer"])
 def test_supervisor_that_is_too_old(
     writer: NodeFileWriter, tmp_path: Path, clock: list[int], version: int, words: int
 ) -> None:

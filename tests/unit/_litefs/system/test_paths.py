@@ -26,5 +26,6 @@ def test_the_package_does_not_ask_pathlib() -> None:
         "deployed_views.py",
         "moved_uploads.py",
         "storage.py",
+        "task_worker.py",
         "resumable_migrate.py",
     }

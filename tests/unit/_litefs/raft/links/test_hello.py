@@ -49,7 +49,7 @@ def test_format_has_not_changed() -> None:
     text = (
         '{"nodes": ["web1", "web2", "web3"], "member_list": {"names": ["web1", "web2"], "term": 0, "version": 1}, '
         '"ttl": 3.0, "cluster_id": "LFSC1", "term": 0, "has_vote_record": true, "positions": {"db": 7}, "grants": 2, '
-        '"unawaited": [], "copies": {"db": "07/ab"}, "version": 3, "oldest_version": 3, "type": "hello"}'
+        '"unawaited": [], "copies": {"db": "07/ab"}, "version": 4, "oldest_version": 4, "type": "hello"}'
     )
     hello = replace(OURS, positions={"db": 7}, grants=2, copies={"db": "07/ab"})
     assert json.loads(text).items() <= json.loads(json.dumps(asdict(hello))).items()
