@@ -199,16 +199,14 @@ def test_the_manual_gets_one_upload_back(start_cluster: MakeCluster, tmp_path: P
     (node.media / "invoices/18.pdf").write_text("newer")
     wait_until_stored(node, NAME)
 
-    recipe = code_after((ROOT / "docs/howto/backups.md").read_text(), "from it to the site:")
+    recipe = code_after((ROOT / "docs/howto/backups.md").read_text(), "at which it existed:")
     for printed, used in {
         "python manage.py": f"{sys.executable} {node.manage}",
-        "litefs_deploy manage ": "",
-        "s3://my-bucket/mysite": url,
+        "litefs_deploy restore-files media/": f"litefs_files restore {node.media}/",
         "2026-12-24 17:59:30": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(moment)),
     }.items():
         recipe = recipe.replace(printed, used)
-    output = subprocess.check_output(["sh", "-ec", recipe], cwd=tmp_path, env=node.variables(), text=True)
-    assert "litefs_import" not in output, "that would replace all uploads"
+    subprocess.run(["sh", "-ec", recipe], cwd=tmp_path, env=node.variables(), check=True)
     assert {it.name: it.read_text() for it in node.media.glob("invoices/*")} == {"17.pdf": "17.pdf", "18.pdf": "newer"}
 
 

@@ -24,6 +24,7 @@ from litefs_django._litefs.system.node_file import NOT_WAITING
 from litefs_django.directories.database import NAME
 from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
 from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import Node
 from tests.support.pages import POSITION_SIGNER
 from tests.support.visitor import Visitor
@@ -368,8 +369,11 @@ def test_links_work_on_each_node_and_publish_nothing_outside(nodes: Cluster, tmp
     assert [nodes.replica.fetch("GET", f"/disk/show/{name}").status for name in ("outer", "up/beside")] == [400] * 2
 
 
-@pytest.mark.slow
-def test_an_export_of_version_1_is_imported(nodes: Cluster, tmp_path: Path) -> None:
+@pytest.mark.exhaustive
+def test_an_export_of_version_1_is_imported(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    # In a shared cluster, the deletion of an earlier test's content would migrate the tables at any moment.
+    nodes = start_cluster(server="gunicorn", shares_media=True, LEASE_TTL=LONG_LEASE)
+    nodes.wait_equal(NAME)
     nodes.primary.succeed("litefs_import", "--noinput", NAME, str(write_version_1(tmp_path / "export", "media")))
     assert seen(nodes, "ü/d/a") == [b"old"] * 3
     assert nodes.primary.query("PRAGMA user_version", NAME) == [[1]]

@@ -107,6 +107,13 @@ def _catch_up(file: DatabaseFile, deadline: float, is_reading: IsReading) -> Non
     """Wait for the transactions that the primary has now. Raise _NotCurrent or LiteFSError."""
     from litefs_django._litefs.peers.peers import peers_from_settings  # needs Linux
 
+    if is_reading(file):
+        # LiteFS would wait for that read, as in a loop over iterator(), even before it connects to a new primary.
+        # MAX_REPLICATION_WAIT limits the read's age.
+        if not file.node_file.holder():
+            raise _NotCurrent("No primary is known.")
+        return
+
     cluster = file.settings.cluster
     peers = peers_from_settings(file.settings)
     name = file.mount.primary_name()
@@ -114,10 +121,6 @@ def _catch_up(file: DatabaseFile, deadline: float, is_reading: IsReading) -> Non
         raise _NotCurrent("No primary is known.")
     primary = peers.client(name)
     wanted = _ask_primary(primary, name)
-    if is_reading(file):
-        # LiteFS would wait for that read, as in a loop over iterator(). MAX_REPLICATION_WAIT limits its age.
-        return
-
     local = peers.client(cluster.this_name)
     while not has_reached(positions := local.positions(), wanted):
         if time.monotonic() > deadline or file.mount.primary_name() != name:
