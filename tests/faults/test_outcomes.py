@@ -100,7 +100,12 @@ def test_without_a_majority_the_outcome_is_unknown(start_cluster: MakeCluster) -
     cluster = start_cluster(FORWARDING_TIMEOUT=4)
     primary = cluster.wait_settled()
     hooks: list[str] = []
-    with ordering(primary, "order", hooks, lambda: [node.kill("all") for node in cluster.others(primary)]) as order:
+
+    def kill_others() -> None:
+        for node in cluster.others(primary):
+            node.kill("all")
+
+    with ordering(primary, "order", hooks, kill_others) as order:
         assert isinstance(order.exception(), CommitOutcomeUnknown)
     assert "have not decided in 4 s" in str(order.exception())
     assert not hooks

@@ -100,6 +100,7 @@ def test_a_task_that_ends_after_an_import_leaves_the_one_that_has_its_id(huey: D
     name = huey.task()(lambda name: name)
     name("running")
     running = huey.dequeue()
+    assert running is not None
     huey.storage.flush_schedule()
     huey.add_schedule(name.s("imported", delay=3600))
     huey.storage.sql("UPDATE schedule SET id = ?", [running.receipt], commit=True)

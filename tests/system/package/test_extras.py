@@ -25,7 +25,8 @@ from tests.support.requirements import require
 from tests.system.package.test_distributions import HERE, Installation, run, wheel_for
 
 SITE = """
-    SECRET_KEY = LITEFS["SECRET"] = "s" * 50
+    SECRET_KEY = "k" * 50
+    LITEFS["SECRET"] = "s" * 50
     ALLOWED_HOSTS = ["*"]
     MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
     ROOT_URLCONF = "urls"
