@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import Project, request
@@ -17,10 +19,11 @@ from django.conf import settings
 
 @csrf_exempt
 def change(request, text):
-    Path(Entry.objects.get(text=text).picture.path).write_text(request.POST["text"])
+    picture = Entry.objects.get(text=text).picture
+    Path(picture.path).write_text(request.POST["text"])
     (settings.BASE_DIR / "data/assets/last").write_text(request.POST["text"])
     Path(settings.STATIC_ROOT, "charts/last.txt").write_text(request.POST["text"])
-    return JsonResponse({})
+    return JsonResponse({"url": picture.url})
 
 urlpatterns.append(path("change/<text>/", change))
 """
@@ -41,8 +44,12 @@ def wait_for_content(machines: Machines, url: str, text: str, *numbers: int) -> 
     wait_until(lambda: set(responses()) == {(200, text)}, f"{url} has {text!r}", context=lambda: str(responses()))
 
 
-def change(machines: Machines, number: int, entry: str, text: str) -> None:
-    assert request(machines, number, f"/change/{entry}/", text) == (200, "{}")
+def change(machines: Machines, number: int, entry: str, text: str) -> str:
+    """Overwrite the entry's file, and return its new URL."""
+    status, body = request(machines, number, f"/change/{entry}/", text)
+    assert status == 200, body
+    url: str = json.loads(body)["url"]
+    return url
 
 
 def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines: Machines) -> None:
@@ -62,11 +69,12 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     assert request(machines, 2, url.partition("?")[0])[0] == 403
     lost = primary(machines)
     survivors = [number for number in ALL if number != lost]
-    change(machines, survivors[0], "passport", "changed")
+    first_url, url = url, change(machines, survivors[0], "passport", "changed")
     machines.cut_power(lost)
     wait_for_content(machines, url, "changed", *survivors)
+    assert request(machines, survivors[1], first_url)[0] == 404
     wait_until(lambda: request(machines, survivors[1], text="again")[0] == 200, "the site saves")
-    change(machines, survivors[1], "passport", "after the cut")
+    url = change(machines, survivors[1], "passport", "after the cut")
     machines.boot(lost)
     wait_for_problems(machines, lost)
     wait_for_content(machines, url, "after the cut")
