@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import struct
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,7 +25,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.synchronous import received_file
 from litefs_django._litefs.system.node_file import _DEADLINE, NodeFile, is_litefs_up
 from tests.support.applications import IDLE, python, web_server
 from tests.support.endpoint import Endpoint
@@ -311,6 +312,7 @@ class Node(Processes, Endpoint):
 
     def has_standby(self) -> bool:
         """Return True if another node receives each write of this primary, or need not (without SYNCHRONOUS_MODE)."""
-        received = ReceivedFile(self.run_path)
+        # ReceivedFile would refuse the file of an earlier release, which begins with the same words.
+        _, grant, state = struct.unpack_from("=3Q", (self.run_path / received_file.NAME).read_bytes())
         # Commits also wait while the first standby is being chosen.
-        return not received.grant() or (received.state() is State.WAITING and bool(self.standby_names()))
+        return not grant or (state == received_file.State.WAITING and bool(self.standby_names()))
