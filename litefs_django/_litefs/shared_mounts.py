@@ -17,6 +17,8 @@ from litefs_django._litefs.system import system_calls
 from litefs_django._litefs.system.mount_table import top_mount, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 
+MAX_FILE_SIZE = 1 << 30  # bytes
+
 SOURCE = "litefs_directory"  # in the mount table
 # Files in RUN_PATH, whose mtime is a time.monotonic_ns(): of the last change, and of the first copy's last progress.
 _LAST_CHANGE = "directories_changed"

@@ -30,7 +30,6 @@ from litefs_django.checks.storages import file_fields, local_storages
 from litefs_django.checks.uses import cache_user
 
 _FILES_APP = "litefs_django.files"
-_MAX_FILE_SIZE = 1 << 30  # bytes, as in directories/store.py
 _MAX_LISTED = 10  # files in a message
 _IF_SHARED = 'If the nodes already share the files, silence "litefs_django.W006".'
 _KEEP_LOCAL = 'To leave MEDIA_ROOT as it is, add {"MEDIA_ROOT": None} to LITEFS["SHARED_DIRECTORIES"].'
@@ -162,7 +161,7 @@ def _unfit_files(root: Path) -> Iterator[str]:
                 yield f"{str(path)!a} (its name is not UTF-8)"
             elif name in directories and not path.resolve().is_relative_to(root):
                 yield f"{path} (a link to a directory outside)"
-            elif name in files and path.lstat().st_size > _MAX_FILE_SIZE:
+            elif name in files and path.lstat().st_size > shared_mounts.MAX_FILE_SIZE:
                 yield f"{path} (larger than 1 GiB)"
         # The mount would hide a network's disk, and copy all its files.
         for name in [name for name in directories if os.path.ismount(Path(parent, name))]:

@@ -13,9 +13,10 @@ from contextlib import closing, contextmanager, suppress
 from typing import IO
 
 from litefs_django import conf
+from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
 from litefs_django.directories import calls
 from litefs_django.directories.changes import ANY_FILE, NO_FILE
-from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE, Store
+from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error, split
 
 logger = logging.getLogger("litefs_django.directories")

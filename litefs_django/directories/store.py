@@ -17,6 +17,7 @@ from django.db import DatabaseError
 from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
 from litefs_django.directories import calls, database, replica
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.database import CHUNK_SIZE
@@ -27,7 +28,6 @@ logger = logging.getLogger("litefs_django.directories")
 
 T = TypeVar("T")
 
-MAX_FILE_SIZE = 1 << 30  # bytes
 PART_SIZE = 8 * CHUNK_SIZE  # bytes in one transaction; other files are stored in between
 _SENT_PART_SIZE = 2 * CHUNK_SIZE  # a call to the primary needs several copies of its data
 _READ_TIMEOUT = 5.0  # seconds for LiteFS to restart, or for the primary to answer

@@ -20,9 +20,10 @@ import pytest
 
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
+from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from litefs_django.directories.database import NAME
-from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
+from litefs_django.directories.store import PART_SIZE
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import Node
