@@ -47,9 +47,9 @@ class Outcome:
         """Return the outcome after these starts. `is_own` tells if this node's copy of a database has a position."""
         outcome = self
         for start in starts:
-            if outcome.lost_after is None and start.grant == outcome.compared + 1:
+            if not outcome.is_settled and start.grant == outcome.compared + 1:
                 outcome = outcome._compare(start, is_own)
-            if outcome.lost_after is None and start.grant == outcome.compared and start.is_confirmed:
+            if not outcome.is_settled and start.grant == outcome.compared and start.is_confirmed:
                 outcome = outcome._settle(start)
         return outcome
 

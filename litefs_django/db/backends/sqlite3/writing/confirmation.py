@@ -212,8 +212,11 @@ class Confirmation:
         if txid is None:
             raise as_unknown_outcome(self._alias, "SQLite acknowledged it, but LiteFS has not recorded it")
         role.writes_file.record_transaction(has_changed_rows=has_changed_rows)
-        self.pending = Commit(role, self._grant, txid if self._grant else 0, began, self._grant_id, any(self._requests))
+        self.pending = self._as_commit(txid if self._grant else 0, began)
         metrics.observe(metrics.group_size, len(self._requests), self._alias)
+
+    def _as_commit(self, txid: int, began: float) -> Commit:
+        return Commit(self._role, self._grant, txid, began, self._grant_id, any(self._requests))
 
     def _set_doubt(self, why: str, began: float) -> None:
         """Leave the outcome to the next primary. Raise CommitOutcomeUnknown if it could not tell."""
@@ -223,8 +226,7 @@ class Confirmation:
         file = self._role.database_file
         # Without the lock, a program such as dbshell can have committed since `prepare`.
         is_own_txid = self._had_lock or is_end_of_wal(file.settings.data_path, file.path.name, txid)
-        commit = Commit(self._role, self._grant, txid, began, self._grant_id, any(self._requests))
-        self.pending = commit._replace(doubt=why, is_own_txid=is_own_txid)
+        self.pending = self._as_commit(txid, began)._replace(doubt=why, is_own_txid=is_own_txid)
 
     def explain_failure(self, why: str) -> CommitLost | CommitOutcomeUnknown:
         """Return the error for a commit that has failed in SQLite, but may be in LiteFS. Call this without locks."""
