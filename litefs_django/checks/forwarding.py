@@ -97,7 +97,7 @@ def check_secret(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 
 @check("port", valid_settings, deploy=True)
 def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Report an http URL with a public address, to which no node connects (E033)."""
+    """Report an http URL with a public address (E033). Nodes refuse to connect there."""
     urls = {f'LITEFS["NODES"]["{node.name}"]["URL"]': node.url for node in configured.cluster.data_nodes}
     urls['LITEFS["PRIMARY_URL"]'] = configured.cluster.primary_url
     for key, text in urls.items():

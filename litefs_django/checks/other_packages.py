@@ -68,7 +68,7 @@ def _has_local_maintenance_state() -> bool:
 
 @also_check("project", valid_settings)
 def dbbackup_warnings() -> Iterator[CheckMessage]:
-    """Warn if django-dbbackup is told to use one of its own connectors for SQLite (W015)."""
+    """Warn if the settings choose one of django-dbbackup's own connectors for SQLite (W015)."""
     connectors = getattr(settings, "DBBACKUP_CONNECTORS", {})
     chosen = [options.get("CONNECTOR", "") for options in connectors.values()]
     chosen += getattr(settings, "DBBACKUP_CONNECTOR_MAPPING", {}).values()

@@ -1,4 +1,4 @@
-"""Reasons for which litefs_run refuses a node that would look healthy, but lose or ignore data.
+"""litefs_run refuses a node that would look healthy, but lose or ignore data. These checks find such nodes.
 
 They apply to nodes that are set up by hand. A deploy has its own checks, and gives all machines the same settings.
 """

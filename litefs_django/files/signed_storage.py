@@ -160,7 +160,7 @@ def is_signed(name: str, signature: str) -> bool:
 
 
 def signed_version(name: str, signature: str) -> int | None:
-    """Return the version of the name for which the signature from a URL was made; None if it is not valid."""
+    """Return the version that a URL's signature covers; None if the signature is not valid."""
     # A template may append a second query, like "?v=2".
     version, _, digest = signature.partition("?")[0].rpartition(".")
     if not re.fullmatch("[0-9]{0,30}", version):

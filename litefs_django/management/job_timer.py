@@ -1,4 +1,4 @@
-"""What `litefs_on_primary` does for a unit of litefs_deploy (deploy/templates/scheduled.service)."""
+"""Connects `litefs_on_primary` to a systemd unit of litefs_deploy (deploy/templates/scheduled.service)."""
 
 from __future__ import annotations
 

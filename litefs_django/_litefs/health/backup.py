@@ -49,7 +49,7 @@ class BackupReport:
 
     @property
     def delay(self) -> float:
-        """Seconds for which the backup has been late. The first copy of a large database may take any time."""
+        """The backup's delay in seconds. The first copy of a large database may take any time."""
         return self.behind - self.copying_for
 
 

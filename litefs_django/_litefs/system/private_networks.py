@@ -1,4 +1,4 @@
-"""The addresses to which nodes may send requests without TLS."""
+"""Private addresses. Nodes send requests without TLS only to these."""
 
 from __future__ import annotations
 
