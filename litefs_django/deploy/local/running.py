@@ -19,7 +19,7 @@ from litefs_django.deploy.local.nodes import Node
 from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_signals
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
 from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared, find_unshared_static
-from litefs_django.deploy.review.local_visit import as_unshared
+from litefs_django.deploy.review.findings import Finding
 
 # The format of _litefs/supervisor/processes/output.py. The site's server prints its lines as they are.
 _SUPERVISED = re.compile(r"\S+ \S+ (?P<level>[A-Z]+) web\d (?P<process>[\w-]+) \| (?P<text>.*)", re.DOTALL)
@@ -179,7 +179,8 @@ class WrittenFiles:
         self._reported.update(new)
         processor_time = time.thread_time() - began
         self.next_search = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * processor_time)
-        findings = (as_unshared(found, place_for_options(self._site.directory)) for found in new.values())
+        file = place_for_options(self._site.directory)
+        findings = (Finding("E136", found.message, *found.fix(file)) for found in new.values())
         return summarize(findings, self._site, "Warning: the nodes have different files:", shortens_hints=False)
 
     def _find(self) -> Iterator[Unshared]:

@@ -16,7 +16,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from litefs_django import conf
 from litefs_django._litefs.config.plain_values import find_texts
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
@@ -27,7 +26,6 @@ from litefs_django.deploy.packing.import_paths import is_in_project
 PLACEHOLDER = "48151"  # for a missing variable; valid as a text, a number and a port
 _TRACED_SETTINGS = "litefs_django.deploy.project.traced_settings"
 _CHECK_SETTINGS = "litefs_django.deploy.project.check_settings"
-_VISIT_SETTINGS = "litefs_django.deploy.local.visit_settings"
 # Python and its libraries need these to run on this computer.
 _OF_THE_SYSTEM = re.compile(r"PATH|LANG|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPREFIX)|(LC|LD|DYLD|NIX|CONDA)_\w+")
 _SECRET_KEY = secrets.token_urlsafe(50)
@@ -171,11 +169,6 @@ class Loader:
 
     def find_pending(self, **arguments: object) -> dict[str, Any]:
         return self._run(self._isolation(), _CHECK_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)
-
-    def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:
-        """Return the result of the task `visit_locally`, with the databases in this directory."""
-        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", conf.TRIAL: "1"})
-        return loader._run(self._isolation(), _VISIT_SETTINGS, ["litefs_deploy", "--task=visit_locally"], arguments)
 
     def _isolation(self) -> Isolation:
         directory = Path(tempfile.mkdtemp(dir=self.temporary / "home"))

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from litefs_django._litefs.system.json_records import field_values, from_json
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
@@ -17,7 +16,6 @@ from litefs_django.deploy.project.loading import LoadedSettings, Loader, as_load
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review import file_checks
 from litefs_django.deploy.review.findings import Description, Finding
-from litefs_django.deploy.review.local_visit import Visited, visit_release
 from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 
@@ -43,8 +41,6 @@ class ReleaseReview:
         self.secret_key: str | None = None  # that of the release; None if its settings have none
         self.findings: list[Finding] = []  # without the silenced ones
         self.warnings: list[str] = []  # these cannot stop a deploy
-        # From `_describe_and_visit`. The later checks use these also if it has failed halfway.
-        self._visited = Visited()
         self._lacking_packages: list[str] = []
 
     def run(self, refusals: Refusals, requirements: Requirements | None, *, has_several_processes: bool) -> None:
@@ -53,11 +49,13 @@ class ReleaseReview:
             file_checks.check_directories(self._project)
         with refusals.collecting():
             shipped = self._check_settings(refusals)
-            self._describe_and_visit(shipped, requirements, has_several_processes)
+            self.description = self._describe(shipped, has_several_processes)
+            if requirements is not None:
+                self._lacking_packages = requirements.lacking(self.description.modules)
         if self.description is None:  # the reason may be in the settings file
             refusals.needs_settings_file = True
         else:
-            self._report_errors_or_visit(self.description, refusals)
+            self._report_errors(self.description, refusals)
         self._check_files()
         if requirements is not None:
             self._check_requirements(requirements, refusals)
@@ -78,28 +76,11 @@ class ReleaseReview:
         self.loader = self.loader.for_settings(shipped)
         return shipped
 
-    def _describe_and_visit(
-        self, shipped: LoadedSettings, requirements: Requirements | None, has_several_processes: bool
-    ) -> None:
-        """Describe and visit the release at the same time: each loads the whole site in a process of its own."""
-        visit = run_in_thread(lambda: visit_release(self._project, self.loader, shipped, self._copy))
-        try:
-            self.description = self._describe(shipped, has_several_processes)
-            if requirements is not None:  # uses the time while the visit still runs
-                self._lacking_packages = requirements.lacking(self.description.modules)
-        finally:
-            self._visited = visit.result()
-
-    def _report_errors_or_visit(self, description: Description, refusals: Refusals) -> None:
+    def _report_errors(self, description: Description, refusals: Refusals) -> None:
         project = self._project
         for error in description.errors:
             text = f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}."
             refusals.add(text, needs_settings_file=True)
-        if description.errors:  # the visit has failed for the same reason
-            return
-        self.findings += [*self._visited.findings, *self._visited.assets]
-        if self._visited.obstacles:
-            self.warnings.append(f"The visit on this computer is incomplete: {self._visited.obstacles[0]}")
 
     def _check_files(self) -> None:
         """Check the project's files, also if the release does not load: a missing file may be the cause."""
@@ -113,7 +94,7 @@ class ReleaseReview:
         self.findings += file_checks.check_written(project, storages)
         self.findings += file_checks.check_kept(project)
         self.findings += file_checks.check_foreign_storages(project, foreign)
-        self.findings += file_checks.check_assets(project, uncollected, self._visited.missing)
+        self.findings += file_checks.check_assets(project, uncollected, {})
 
     def _check_requirements(self, requirements: Requirements, refusals: Refusals) -> None:
         if self.site is not None:

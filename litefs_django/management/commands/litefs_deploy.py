@@ -21,7 +21,6 @@ from litefs_django.management.base import LiteFSCommand, find_manage_py
 _LOCAL_TASKS = {
     "describe": "review.description",
     "find_pending": "review.pending",
-    "visit_locally": "local.visiting",
 }
 _CHOOSES_SITE = re.compile("--(deployment|sett|setti|settin|setting|settings)(=|$)")
 

@@ -20,7 +20,6 @@ from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.review import app_checks
 from litefs_django.deploy.rollout import written_files
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout, Result
-from tests.unit.deploy.test_local_visit import add_page
 
 SETTINGS = "shop/settings.py"
 MACHINES = "litefs_settings.py"
@@ -226,20 +225,6 @@ def test_old_output_of_collectstatic_gets_no_code(checkout: Checkout) -> None:
     ((_, text, lines),) = [hint for hint in hints_of(result) if hint[0] == "W132"]
     assert (result.refusal, lines) == ("", [])
     assert "old output of collectstatic, such as admin/css/base.css" in text
-
-    add_page(checkout, """html = '<link rel="stylesheet" href="/static/site.css">'""")
-    ((code, _, lines),) = hints_of(checkout.deploy(*FIRST, "--dry-run"))
-    assert (code, lines) == ("E113", [])
-
-
-@pytest.mark.slow
-def test_a_cause_comes_without_its_effects(checkout: Checkout) -> None:
-    add_page(checkout, "from django.template.loader import render_to_string", "html = render_to_string('built.html')")
-    checkout.add({"shop/templates/built.html": "", ".gitignore": "built.html"})
-    result = checkout.deploy(*FIRST)
-    assert result.errors == {"E111"}
-    checkout.follow(result)
-    assert checkout.deploy().has_begun
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from tests.unit.deploy.test_hints import CASES
 _ASSIGNMENT = re.compile(r"\b[A-Z][A-Z_]{3,}(\[\S*\])* [+|]?= ")
 # The hints that are not in CASES, with the test that applies each.
 OTHER_TESTS = {
-    "_as_refused W135": "test_the_lines_for_a_picture_and_a_written_stylesheet",
     "_as_uploads_on_disk W006": "test_a_default_storage_that_stays_on_the_disk",
     "_check_ipv6": "test_a_later_machine_with_ipv6",
     "_check_unsigned_storages W110": "test_the_hints_for_other_storages_change_no_url",

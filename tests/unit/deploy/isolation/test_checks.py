@@ -22,12 +22,10 @@ READY = f"""
 @pytest.mark.exhaustive
 def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
     oracle.add_writes()
-    oracle.checkout.add({"shop/urls.py": "urlpatterns[-1] = path('', lambda request: index(request).missing)"})
     with oracle.unchanged():
         result = oracle.checkout.deploy(*FIRST, "--dry-run")
     assert not result.refusal
     assert "A part of the site's start was not tried here, because it " in result.stdout
-    assert "/ fails for a visitor here, because it " in result.stdout  # so the migration and the view have run
 
 
 @pytest.mark.slow
