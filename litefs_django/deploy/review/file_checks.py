@@ -14,6 +14,7 @@ from django.conf import global_settings
 from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.development_data import local_uploads
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.errors import DeployError, SettingsMistake
 from litefs_django.deploy.on_machine.site_files.unshared import adding_line
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
@@ -152,7 +153,8 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
 def _as_lost_queue(project: Project, place: str) -> Finding:
     message = f"{place}: Huey's queue would be on one machine only, and each release would begin without its tasks."
     lines = ['HUEY["huey_class"] = "litefs_django.huey.DatabaseHuey"', f"del {place}"]
-    return Finding("E112", message, f"Keep it in the database. With huey>=3.5.5, add to {project.file}:", lines)
+    hint = f"Keep it in the database. With huey>=3.5.5, add to {project.file}:"
+    return Finding.with_fix("E112", message, hint, Fix(settings=lines))
 
 
 def _as_lost_database(project: Project, place: str, path: Path, written: Path) -> Finding:
@@ -177,7 +179,9 @@ def _as_lost_database(project: Project, place: str, path: Path, written: Path) -
 def _as_lost_files(project: Project, paths: Mapping[str, Path], key: str, purpose: str) -> Finding:
     message = f"{listing(paths)}: files that the site writes there would be missing in the next release."
     hint = f'If the site only reads there, use "INCLUDE". {purpose}, add to {project.file}:'
-    return Finding("E112", message, hint, [adding(project, key, paths.values())])
+    names = sorted(set(map(project.name, paths.values())))
+    fix = Fix(directories=names) if key == "DIRECTORIES" else Fix(shared_directories=names)
+    return Finding.with_fix("E112", message, hint, fix)
 
 
 def check_kept(project: Project) -> Iterator[Finding]:
@@ -198,11 +202,12 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     """Return the finding for a storage in the release. Its fix keeps the storage, and so each of its URLs."""
     message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
     can_share = project.root in path.parents and has_only_data(path, project.directory)
-    lines = [adding(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])]
     if can_share:
+        fix = Fix(shared_directories=[project.name(path)])
         if place == _DEFAULT and path == project.path(project.loaded.values.get("MEDIA_ROOT") or ""):
-            lines = list(_SHARE_MEDIA_ROOT)
-        return Finding("E101", message, f"Let the machines share this directory. Add to {project.file}:", lines)
+            fix = Fix(settings=_SHARE_MEDIA_ROOT)
+        return Finding.with_fix("E101", message, f"Let the machines share this directory. Add to {project.file}:", fix)
+    lines = [adding(project, "SHARED_DIRECTORIES", [project.path("uploads")])]
     hint = f"Move its files to 'uploads', set the storage's location to that directory, and add to {project.file}:"
     return Finding("E101", message, hint, lines)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.common.site import SiteSettings
 
 _LISTED = 8
@@ -25,6 +26,11 @@ class Finding:
     hint: str
     lines: Sequence[str] = ()  # the code that the hint tells the owner to write
     needs_env_file: bool = False  # True if the hint advises a variable in the environment file
+    fix: Fix | None = None  # only if there is one right answer
+
+    @classmethod
+    def with_fix(cls, code: str, message: str, hint: str, fix: Fix) -> Finding:
+        return cls(code, message, hint, fix.lines, fix=fix)
 
     @property
     def id(self) -> str:

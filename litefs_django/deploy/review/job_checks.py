@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -10,6 +9,7 @@ from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from litefs_django._litefs.config.plain_values import find_texts
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.cron_times import as_calendar_events
@@ -43,24 +43,20 @@ def check_workers(project: Project, loaded: LoadedSettings) -> Iterator[Finding]
         workers.append(f"{_celery(project)} worker")
     if workers and not running:
         message = "The site has a task queue, but no worker."
-        yield Finding("W107", message, f"Add to {project.file}:", [_adding_workers(workers)])
+        yield Finding.with_fix("W107", message, f"Add to {project.file}:", Fix(workers=workers))
     # The scheduler runs as `celery beat`, or in a worker with --beat or -B. --without-heartbeat is another option.
     if periodic and not re.search(r"(?<!heart)beat\b| -B\b", running):
         commands = [f"{_celery(project)} beat{_scheduler_option(loaded)}"]
         if running and "celery" not in running:
             commands.append(f"{_celery(project)} worker")
         message = f"{listing(periodic)}: nothing on the machines runs these jobs."
-        yield Finding("W131", message, f"Add to {project.file}:", [_adding_workers(commands)])
+        yield Finding.with_fix("W131", message, f"Add to {project.file}:", Fix(workers=commands))
     yield from check_schedule(project, loaded)
 
 
 def _is_beat_entry(record: Mapping[str, Any]) -> bool:
     """Return True for a periodic task whose time only Celery can interpret: an object or a number."""
     return "task" in record and "schedule" in record and not as_calendar_events(str(record["schedule"]))
-
-
-def _adding_workers(commands: list[str]) -> str:
-    return f'LITEFS_DEPLOY.setdefault("WORKERS", []).extend({json.dumps(commands)})'
 
 
 def _celery(project: Project) -> str:
@@ -107,10 +103,9 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
         schedule["runcrons --silent"] = "minutely"
         names.add("CRON_CLASSES")
     if names:
-        lines = ['LITEFS_DEPLOY.setdefault("SCHEDULE", {})']
-        lines += [f'LITEFS_DEPLOY["SCHEDULE"][{json.dumps(key)}] = "{when}"' for key, when in schedule.items()]
+        fix = Fix(schedule=schedule, settings=notes)
         message = f"{listing(names)}: nothing on the machines runs these jobs."
-        yield Finding("W131", message, f"If no worker runs them, add to {project.file}:", lines + notes)
+        yield Finding.with_fix("W131", message, f"If no worker runs them, add to {project.file}:", fix)
 
 
 def _find_missing_job(record: list[Any] | dict[str, Any], commands: list[str]) -> _Job | None:
