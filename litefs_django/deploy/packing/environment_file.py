@@ -1,31 +1,26 @@
-"""The site's secrets: lines like NAME=value. Nothing in a value is expanded, and no message contains one."""
+"""The site's secrets, as python-dotenv reads them. No variable is expanded, and no message contains a value.
+
+# A comment
+AWS_ACCESS_KEY_ID=abc
+EMAIL_PASSWORD='with $ and # as they are'
+"""
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import shlex
 import subprocess
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
+
+from dotenv.parser import Binding, parse_stream
 
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
 
-# A quoted value can have several lines. Any other line is "invalid", so the matches cover the whole file.
-_ENTRY = re.compile(
-    r"""[ \t]*
-    (?: \#.*
-      | (?:export[ \t]+)? (?P<name>[A-Za-z_]\w*) [ \t]* = (?P<space>[ \t]*)
-        (?: "(?P<double>[^"\0]*)" (?:[ \t]+\#.*)?
-          | '(?P<single>[^'\0]*)' (?:[ \t]+\#.*)?
-          | (?P<plain>(?![ \t"'])[^\n\0]*?)
-        )
-    )? [ \t]* (?:\n|\Z)
-    | (?P<invalid>.+\n?)""",
-    re.VERBOSE | re.ASCII,
-)
 _RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE", "PATH")
 
 
@@ -42,64 +37,60 @@ def dns_options(path: Path) -> dict[str, str]:
 
 def _all_variables(path: Path) -> dict[str, str]:
     """Return the last value of each name, without those that templates/run sets or takes from the machine."""
-    entries = _entries(path) if exists(path) else ()
-    return {entry["name"]: _value(entry) for entry in entries if entry["name"] not in (None, *_RESERVED)}
+    valid = filter(_is_valid, _entries(path))
+    return {str(entry.key): str(entry.value) for entry in valid if entry.key not in _RESERVED}
 
 
-def read_environment_file(
-    path: Path, deployed: Mapping[str, str] | None = None, warn: Callable[[str], None] = lambda text: None
-) -> dict[str, str] | None:
-    """Return the variables; None if there is no such file. Raise DeployError, which names all mistakes.
-
-    A line that dotenv libraries read differently is a mistake, unless its value is `deployed` already.
-    """
-    if not exists(path):
-        return None
-    variables = _all_variables(path)
-    mistakes: list[str] = []
-    for entry in _entries(path):
-        name = entry["name"]
-        line = entry.string.count("\n", 0, entry.start()) + 1
-        place = f"{path}, line {line}"
-        ambiguity = _ambiguity(entry, variables) if name in variables else ""
-        if entry["invalid"]:
-            mistakes.append(f"{place}: write NAME=value, NAME='value' or NAME=\"value\".")
-        elif name in _RESERVED:
-            mistakes.append(f"{path} sets {name}, which litefs_deploy sets itself. Remove that line.")
-        elif ambiguity and deployed and deployed.get(name) == variables[name]:
-            warn(f"{place}: {name} {ambiguity}")
-        elif ambiguity:
-            mistakes.append(f"{place}: {name} {ambiguity}")
-        elif name and re.search(r"\$\{\w.*\}|\\\\", entry["single"] or ""):
-            warn(f"{place}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
-    if mistakes:
-        raise DeployError("\n".join(mistakes))
-    return readable_variables(path)
-
-
-def _entries(path: Path) -> Iterator[re.Match[str]]:
+def _entries(path: Path) -> list[Binding]:
+    """Return the entries that are no comments. dotenv_values() would only log an invalid one."""
     try:
-        return _ENTRY.finditer(path.read_text("utf-8-sig"))
+        text = path.read_text("utf-8-sig") if exists(path) else ""
     except (OSError, UnicodeError) as error:
         raise DeployError(f"{path} cannot be read as UTF-8 text: {getattr(error, 'strerror', 'invalid')}.") from None
+    return [entry for entry in parse_stream(io.StringIO(text)) if entry.key or entry.error]
 
 
-def _value(entry: re.Match[str]) -> str:
-    return entry["double"] or entry["single"] or entry["plain"] or ""
+def _is_valid(entry: Binding) -> bool:
+    """Return True if a shell can export the entry."""
+    has_name = re.fullmatch(r"[A-Za-z_]\w*", entry.key or "", re.ASCII) is not None
+    return has_name and entry.value is not None and "\0" not in entry.value
 
 
-def _ambiguity(entry: re.Match[str], variables: Mapping[str, str]) -> str:
-    """Return why other programs give this line another value, and the fix; "" if all agree."""
-    text = entry["double"] or entry["plain"] or ""
-    literal = f"If it is part of the value, write {entry['name']}='...'."
-    if _value(entry) != variables[entry["name"]]:
-        return "is set again further down. Remove one of the lines."
-    if entry["plain"] and re.search(r"\s#", entry["space"] + text):
-        return f"contains a #, which begins a comment only for dotenv libraries. Give a comment its own line. {literal}"
-    if re.search(r"\$\{.*\}", text) or set(re.findall(r"\$(\w+)", text)) & {*variables, *_RESERVED}:
-        return f"contains a variable, which only dotenv libraries expand. Write its value instead. {literal}"
-    if entry["double"] and re.search(r"\\([\\'$abfnrtv]|\Z)", text):
-        return f"contains a \\, which only dotenv libraries take for an escape. For \\n, begin a new line. {literal}"
+def check_environment_file(path: Path, deployed: Mapping[str, str]) -> None:
+    """Raise DeployError, which names all mistakes. `deployed` has the variables of the machines."""
+    variables = _all_variables(path)
+    mistakes = []
+    for entry in _entries(path):
+        if mistake := _find_mistake(entry, variables, deployed):
+            text, line = entry.original
+            blank_lines = text.removesuffix(text.lstrip()).count("\n")
+            mistakes.append(f"{path}, line {line + blank_lines}: {mistake}")
+    if mistakes:
+        raise DeployError("\n".join(mistakes))
+
+
+def _find_mistake(entry: Binding, variables: Mapping[str, str], deployed: Mapping[str, str]) -> str:
+    """Return the mistake with its fix, or ""."""
+    name = str(entry.key)
+    if not _is_valid(entry):
+        return "write NAME=value, NAME='value' or NAME=\"value\"."
+    if name in _RESERVED:
+        return f"litefs_deploy sets {name} itself. Remove that line."
+    old = deployed.get(name)
+    if old == variables[name]:
+        return ""
+    if entry.value != variables[name]:
+        return f"{name} is set again further down. Remove one of the lines."
+    written = entry.original.string.partition("=")[2].strip(" \t\n")
+    if old and (written == old or written.startswith((f"'{old}'", f'"{old}"'))):
+        return (
+            f"{name} is deployed exactly as it is written, but python-dotenv reads a comment, an escape or a space in "
+            f"it. To keep the value, write {name}='...', with a \\ before each \\ and ' in it. To change the value, "
+            "write it without the comment, escape or space."
+        )
+    used = set(re.findall(r"\$(\w+)", variables[name])) & {*variables, *_RESERVED}
+    if not written.startswith("'") and (used or re.search(r"\$\{.*\}", variables[name])):
+        return f"{name} contains a variable, which is not expanded. Write its value, or {name}='...' to keep the $."
     return ""
 
 
@@ -119,7 +110,7 @@ def check_not_committed(path: Path) -> None:
 
 def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
     """Write a new file that only this user can read. Raise DeployError, or OSError if it exists."""
-    text = "".join(_as_line(name, variables) for name in variables)
+    text = "".join(as_line(name, value) for name, value in variables.items())
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_not_committed(path)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -133,16 +124,13 @@ def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
         raise
 
 
-def _as_line(name: str, variables: Mapping[str, str]) -> str:
-    """Return a line that gives exactly this value; if possible, also in dotenv libraries. There are no escapes."""
-    value = variables[name]
-    quotes = ("'", '"', "") if re.search(r"""[\s#$'"]""", value) else ("",)
-    entries = (_ENTRY.match(f"{name}={quote}{value}{quote}\n") for quote in quotes)
-    exact = [entry for entry in entries if entry and entry["name"] == name and _value(entry) == value]
-    if not exact:
-        raise DeployError(f"An environment file cannot hold the value of {name}. Nothing was written.")
-    unambiguous = (entry for entry in exact if not _ambiguity(entry, variables))
-    return next(unambiguous, exact[0]).string
+def as_line(name: str, value: str) -> str:
+    """Return a line that gives exactly this value."""
+    if re.fullmatch(r"[\w@%+=:,./-]*", value):
+        return f"{name}={value}\n"
+    quote = '"' if "\r" in value else "'"  # only double quotes have an escape for it
+    escaped = value.replace("\\", "\\\\").replace(quote, f"\\{quote}").replace("\r", "\\r")
+    return f"{name}={quote}{escaped}{quote}\n"
 
 
 def as_shell(variables: Mapping[str, str]) -> str:

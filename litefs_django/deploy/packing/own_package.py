@@ -12,6 +12,8 @@ from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 from litefs_django._litefs import __version__
 from litefs_django._litefs.errors import BinaryError
 from litefs_django._litefs.install import binary, build
@@ -20,16 +22,26 @@ from litefs_django.deploy.errors import DeployError
 
 PACKAGE = Path(__file__).parents[2]
 WHEEL_NAME = f"litefs_django-{__version__}-py3-none-any.whl"
+_ONLY_HERE = ("python-dotenv", "uv")  # only the deploying computer runs them
+
+
+def _installed() -> metadata.Distribution:
+    try:
+        return metadata.distribution("litefs-django")
+    except metadata.PackageNotFoundError:
+        raise DeployError("litefs_django is on the path, but not installed. Install it with pip.") from None
+
+
+def requirements() -> list[Requirement]:
+    """Return what litefs_django requires on the machines, with all extras."""
+    return [needed for needed in map(Requirement, _installed().requires or ()) if needed.name not in _ONLY_HERE]
 
 
 def make_wheel() -> bytes:
     """Return a wheel of the installed package, without LiteFS. The same files give the same bytes."""
-    try:
-        installed = metadata.distribution("litefs-django")
-    except metadata.PackageNotFoundError:
-        raise DeployError("litefs_django is on the path, but not installed. Install it with pip.") from None
+    installed = _installed()
     fields = f"Metadata-Version: 2.1\nName: litefs-django\nVersion: {__version__}\n"
-    fields += "".join(f"Requires-Dist: {line}\n" for line in installed.requires or ())
+    fields += "".join(f"Requires-Dist: {line}\n" for line in requirements())
     fields += "".join(f"Provides-Extra: {extra}\n" for extra in installed.metadata.get_all("Provides-Extra", ()))
     files = {
         path.relative_to(PACKAGE.parent).as_posix(): path.read_bytes()

@@ -15,9 +15,10 @@ from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.environment_file import (
     as_shell,
+    check_environment_file,
     check_not_committed,
     from_shell,
-    read_environment_file,
+    readable_variables,
 )
 from tests.unit.deploy.disk import write
 
@@ -67,32 +68,45 @@ def test_environment_file(tmp_path: Path) -> None:
     lines = ["# A comment", "", "A=a b#c ", "export B = '$x \"y\"' # why", 'C="one', 'two"', "D=", "E=a=b'c", "F=é"]
     (tmp_path / "env").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
     expected = {"A": "a b#c", "B": '$x "y"', "C": "one\ntwo", "D": "", "E": "a=b'c", "F": "é"}
-    assert read_environment_file(tmp_path / "env") == expected
-    assert read_environment_file(tmp_path / "missing") is None
-
-
-@pytest.mark.parametrize("line", ["hunter2", "A='hunter2", "A-B=hunter2", "A='a'hunter2", "LITEFS_SECRET=hunter2"])
-def test_mistake_in_the_environment_file(tmp_path: Path, line: str) -> None:
-    (tmp_path / "env").write_text(f"FIRST=1\n{line}\n")
-    with pytest.raises(DeployError, match=r"line 2: write NAME=value|sets LITEFS_SECRET") as raised:
-        read_environment_file(tmp_path / "env")
-    assert "hunter2" not in str(raised.value)
+    check_environment_file(tmp_path / "env", {})
+    assert readable_variables(tmp_path / "env") == expected
+    assert readable_variables(tmp_path / "missing") == {}
 
 
 @pytest.mark.parametrize(
-    "value",
-    ["hunter2  # since May", "# hunter2", r'"hunter2\n"', "${FIRST}hunter2", '"$FIRST/hunter2"', "1\nA=hunter2"],
+    "line", ["hunter2", "A='hunter2", "A-B=hunter2", "A='a'hunter2", "A=\0hunter2", "LITEFS_SECRET=hunter2"]
 )
-def test_line_that_dotenv_libraries_read_differently(tmp_path: Path, value: str) -> None:
-    (tmp_path / "env").write_text(f"FIRST=1\nA= {value}\n")
-    with pytest.raises(DeployError, match="line 2: A ") as raised:
-        read_environment_file(tmp_path / "env", {"A": "another value"})
+def test_mistake_in_the_environment_file(tmp_path: Path, line: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\n\n{line}\n")
+    with pytest.raises(DeployError, match=r"line 3: (write NAME=value|litefs_deploy sets LITEFS_SECRET)") as raised:
+        check_environment_file(tmp_path / "env", {})
     assert "hunter2" not in str(raised.value)
 
-    deployed = {"FIRST": "1", "A": value.strip('"').rpartition("=")[2]}
-    warnings: list[str] = []
-    assert read_environment_file(tmp_path / "env", deployed, warnings.append) == deployed
-    assert warnings == [str(raised.value)]
+
+@pytest.mark.parametrize("written", ["hunter2  # May", r'"hunter2\n"', r"'hunter2\\'", "hunter2\xa0"])
+def test_a_deployed_value_that_dotenv_reads_differently(tmp_path: Path, written: str) -> None:
+    deployed = {"A": written.strip("'\"")}
+    (tmp_path / "env").write_text(f"A= {written}\n", "utf-8")
+    check_environment_file(tmp_path / "env", {"A": "another value"})
+    with pytest.raises(DeployError, match="line 1: A is deployed exactly as it is written") as raised:
+        check_environment_file(tmp_path / "env", deployed)
+    assert "hunter2" not in str(raised.value)
+
+    (tmp_path / "env").write_text("A='{}'".format(deployed["A"].replace("\\", "\\\\")), "utf-8")
+    check_environment_file(tmp_path / "env", deployed)
+    assert readable_variables(tmp_path / "env") == deployed
+
+
+@pytest.mark.parametrize("written", ["${FIRST}hunter2", '"$FIRST/hunter2"', "1\nA=hunter2"])
+def test_a_doubtful_value_is_refused_unless_it_is_deployed(tmp_path: Path, written: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\nA={written}\n")
+    with pytest.raises(DeployError, match="line 2: A ") as raised:
+        check_environment_file(tmp_path / "env", {"A": "another value"})
+    assert "hunter2" not in str(raised.value)
+
+    deployed = {"FIRST": "1", "A": written.strip('"').rpartition("=")[2]}
+    check_environment_file(tmp_path / "env", deployed)
+    assert readable_variables(tmp_path / "env") == deployed
 
 
 @pytest.mark.slow

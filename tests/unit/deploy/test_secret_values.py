@@ -74,7 +74,7 @@ def test_settings_that_hang_and_a_lost_release_stop_no_rollback(
 
 
 def test_each_value_returns_exactly(tmp_path: Path) -> None:
-    texts = ["".join(each) for each in itertools.product(["", *"é '\"\\#\n", "${A}"], repeat=2)]
+    texts = ["".join(each) for each in itertools.product(["", *"é '\"\\#\n", "${A}", "\\r"], repeat=2)]
     texts = [*texts, *(f"a{text}b" for text in texts)]
     variables: dict[str, str] = {}
     for number, (text, quote) in enumerate(itertools.product(texts, ["", "'", '"'])):
@@ -83,7 +83,8 @@ def test_each_value_returns_exactly(tmp_path: Path) -> None:
     assert len(variables) > 300
     deployed = environment_file.from_shell(environment_file.as_shell(variables))
     environment_file.create_environment_file(tmp_path / "new/env", deployed)
-    assert environment_file.read_environment_file(tmp_path / "new/env", deployed) == variables
+    environment_file.check_environment_file(tmp_path / "new/env", deployed)
+    assert environment_file.readable_variables(tmp_path / "new/env") == variables
 
 
 def test_no_file_is_written_that_git_would_commit(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.environment_file import read_environment_file
+from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.packing.machine_list import without_machines
 from litefs_django.deploy.packing.pip_format import split_lines
 from litefs_django.deploy.packing.requirements import find_requirements
@@ -70,7 +70,7 @@ def test_an_unknown_encoding(tmp_path: Path, data: bytes) -> None:
 @each_line_end
 def test_environment_file(tmp_path: Path, end: str) -> None:
     (tmp_path / "env").write_text("# why\nA=1\nB='2'\n", "utf-8-sig", newline=end)
-    assert read_environment_file(tmp_path / "env") == {"A": "1", "B": "2"}
+    assert readable_variables(tmp_path / "env") == {"A": "1", "B": "2"}
 
 
 @each_line_end
