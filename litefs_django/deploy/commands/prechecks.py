@@ -19,7 +19,11 @@ from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.packing.environment_file import check_not_committed, read_environment_file, readable_variables
+from litefs_django.deploy.packing.environment_file import (
+    check_environment_file,
+    check_not_committed,
+    readable_variables,
+)
 from litefs_django.deploy.packing.release import RESERVED_NAMES, ReleaseBuilder
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import Requirements, find_requirements
@@ -173,7 +177,7 @@ def _read_environment(deployment: Deployment, clearance: Clearance) -> Mapping[s
     with clearance.refusals.collecting():
         check_not_committed(path)
     with clearance.refusals.collecting():
-        read_environment_file(path, old, clearance.warnings.append)
+        check_environment_file(path, old)
     return readable_variables(path)
 
 

@@ -21,7 +21,7 @@ from litefs_django.deploy.errors import DeployError, ProviderError
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.packing.environment_file import dns_options, read_environment_file
+from litefs_django.deploy.packing.environment_file import dns_options, readable_variables
 from litefs_django.deploy.records.files import Config, State
 from litefs_django.deploy.records.plan import Record
 from litefs_django.deploy.records.providers import check_options
@@ -84,7 +84,7 @@ def test_bad_provider(provider: str, options: dict[str, str], message: str) -> N
 
 def test_the_site_does_not_get_the_token(tmp_path: Path) -> None:
     (path := tmp_path / "env").write_text("A=1\nLITEFS_DNS_AUTH_TOKEN='t #1'\nLITEFS_DNS_ZONE_ID=\n")
-    assert read_environment_file(path) == {"A": "1"}
+    assert readable_variables(path) == {"A": "1"}
     assert dns_options(path) == {"auth_token": "t #1"}
 
 

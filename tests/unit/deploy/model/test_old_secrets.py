@@ -12,7 +12,7 @@ from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.errors import Unreachable
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.packing.environment_file import as_shell, dns_options, read_environment_file
+from litefs_django.deploy.packing.environment_file import as_shell, dns_options, readable_variables
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from tests.unit.deploy.model.owner import Owner
@@ -120,7 +120,7 @@ def test_get_secrets(owner: Owner, world: World, tmp_path: Path, monkeypatch: py
     world.power_on("web1")
     file = tmp_path / "env"
     assert "hunter" not in owner.run(world, "get-secrets")[1]
-    assert read_environment_file(file) == {"TOKEN": "hunter2"}
+    assert readable_variables(file) == {"TOKEN": "hunter2"}
     assert dns_options(file) == config.options
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_text("mine")
