@@ -47,8 +47,21 @@ def _find_stored(name: str | Path) -> Path | None:
 
 
 def plain_path(alias: str, database: Mapping[str, Any]) -> Path:
-    """Return the file of a database while LiteFS is disabled. Raise ImproperlyConfigured on a node."""
+    """Return the file of a database while LiteFS is disabled.
+
+    Raise ImproperlyConfigured on a node, or if Django's own backend would open other data.
+    """
     message = describe_replacement(alias, database)
     if message and CHECK_ID not in settings.SILENCED_SYSTEM_CHECKS:
         raise ImproperlyConfigured(f"({CHECK_ID}) {message} {ENABLE_HINT}")
-    return conf.plain_file_path(database["NAME"])
+    name = database["NAME"]
+    place = f'DATABASES["{alias}"]["NAME"]'
+    files = conf.plain_files_with_data(name)
+    if len(files) > 1:
+        raise ImproperlyConfigured(
+            f"{place}: {str(name)!r} can mean {str(files[0])!r} in BASE_DIR, or {str(files[1])!r} in the working "
+            "directory. Both have data. Move the wrong one away, or run the command in BASE_DIR."
+        )
+    if not files and str(name).startswith("file:"):
+        raise ImproperlyConfigured(f"{place}: {name!r} is a URI, which this ENGINE cannot open. Write the file's path.")
+    return conf.plain_file_path(name)

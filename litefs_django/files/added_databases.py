@@ -24,7 +24,8 @@ def find_added() -> list[Path]:
         return []
     if not conf.is_enabled_in_settings():
         known = {conf.plain_file_path(name) for name in names}
-        return [path for path in sorted(conf.plain_file_path("").iterdir()) if path not in known and _is_database(path)]
+        beside = sorted(conf.in_base_directory("").iterdir())
+        return [path for path in beside if path not in known and _is_database(path)]
 
     # Windows cannot import this module.
     from litefs_django._litefs.databases.mount import LiteFSMount

@@ -11,6 +11,7 @@ from django.test import override_settings
 from litefs_django import conf
 from litefs_django._litefs.errors import SettingsError
 from litefs_django.checks.configuration import check_settings
+from litefs_django.db.disabled_node import plain_path
 from tests.unit.configuring import ONE_NODE, OTHER_ENGINES, Configure
 
 WRONG = {"MOUNT_PATH": "litefs", "MAX_LAG": 0}
@@ -103,6 +104,41 @@ def test_is_enabled(litefs: Any, expected: bool) -> None:
 @override_settings(BASE_DIR="/project", LITEFS={"ENABLED": False, "MOUNT_PATH": "/srv/litefs"})
 def test_plain_file_path(name: str | Path, expected: str) -> None:
     assert conf.plain_file_path(name) == Path(expected)
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({}, "package/db.sqlite3"),
+        ({"db.sqlite3": "data"}, "db.sqlite3"),
+        ({"package/db.sqlite3": "data"}, "package/db.sqlite3"),
+        ({"db.sqlite3": "data", "package/db.sqlite3": ""}, "db.sqlite3"),
+        ({"db.sqlite3": "", "package/db.sqlite3": "data"}, "package/db.sqlite3"),
+    ],
+)
+def test_a_relative_name_means_the_file_with_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], expected: str
+) -> None:
+    (tmp_path / "package").mkdir()
+    monkeypatch.chdir(tmp_path)
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    with override_settings(BASE_DIR=tmp_path / "package", LITEFS={"ENABLED": False}):
+        assert plain_path("default", database()) == tmp_path / expected
+
+
+def test_a_name_that_django_reads_differently_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "package").mkdir()
+    monkeypatch.chdir(tmp_path)
+    for name in ("db.sqlite3", "package/db.sqlite3"):
+        (tmp_path / name).write_text("data")
+    with override_settings(BASE_DIR=tmp_path / "package", LITEFS={"ENABLED": False}):
+        with pytest.raises(ImproperlyConfigured, match="Both have data"):
+            plain_path("default", database())
+        with pytest.raises(ImproperlyConfigured, match="is a URI"):
+            plain_path("default", database("file:db.sqlite3?mode=rw"))
+        monkeypatch.chdir("package")
+        assert plain_path("default", database()) == tmp_path / "package/db.sqlite3"
 
 
 def test_plain_file_path_without_base_dir() -> None:

@@ -22,7 +22,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         if self.is_in_memory_db(name):
             return name
         if not conf.is_enabled():
-            return str(conf.plain_file_path(name))
+            return str(conf.in_base_directory(name))
         return str(self.connection.get_litefs_settings().mount_path / name)
 
     def test_db_signature(self) -> tuple[Any, ...]:
