@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import django
@@ -49,15 +50,15 @@ class StaticFiles(MiddlewareMixin):
     """Middleware that serves static files without collectstatic."""
 
     def process_request(self, request: HttpRequest) -> HttpResponseBase | None:
-        path = find_static(static_name(request.path) or "", settings.SITE_STATIC_ROOT)  # type: ignore[misc]
+        path = find_static(static_name(request.path) or "")
         return serve(request, os.path.basename(path), os.path.dirname(path)) if path else None
 
 
-def find_static(name: str, *more: str | None) -> str | None:
-    """Return the file's path. Also look in STATIC_ROOT, where some packages write, and in `more` directories."""
+def find_static(name: str) -> str | None:
+    """Return the file's path. Also look in STATIC_ROOT, where some packages write."""
     with suppress(SuspiciousFileOperation, ValueError):
         found = finders.find(name) if name and apps.is_installed("django.contrib.staticfiles") else None
-        paths = [found, *(safe_join(root, name) for root in (settings.STATIC_ROOT, *more) if root)]
+        paths = [found, safe_join(settings.STATIC_ROOT, name)]
         return next((path for path in paths if path and os.path.isfile(path)), None)
     return None
 
@@ -69,6 +70,22 @@ def static_names() -> Iterator[str]:
             with suppress(OSError):  # the checks report a missing directory
                 for name, storage in finder.list([]):
                     yield os.path.join(getattr(storage, "prefix", None) or "", name)
+
+
+def static_files() -> dict[str, Path]:
+    """Return the real path of each file that collectstatic would collect, and of the others in STATIC_ROOT, by name."""
+    found: dict[str, str] = {}
+    if apps.is_installed("django.contrib.staticfiles"):
+        for finder in finders.get_finders():
+            with suppress(OSError):  # the checks report a missing directory
+                for name, storage in finder.list([]):
+                    prefix = getattr(storage, "prefix", None) or ""
+                    found.setdefault(os.path.join(prefix, name), storage.path(name))
+    if settings.STATIC_ROOT:
+        for directory, _, names in os.walk(settings.STATIC_ROOT):
+            for path in (os.path.join(directory, name) for name in names):
+                found.setdefault(os.path.relpath(path, settings.STATIC_ROOT), path)
+    return {name: Path(os.path.realpath(path)) for name, path in found.items()}
 
 
 def static_name(path: str) -> str | None:

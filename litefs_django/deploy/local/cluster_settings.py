@@ -82,10 +82,9 @@ ALLOWED_HOSTS = [*_site.get("ALLOWED_HOSTS", ()), ".localhost", "127.0.0.1"]
 SECURE_HSTS_SECONDS = 0
 SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None
 
-# In place of Caddy and collectstatic.
-SITE_STATIC_ROOT = _site.get("STATIC_ROOT")
+# In place of Caddy and collectstatic. site_copy.py fills this directory.
 COMPRESS_ROOT = str(_disk.static_root)
-STATIC_ROOT = node_settings.like(SITE_STATIC_ROOT, COMPRESS_ROOT)
+STATIC_ROOT = node_settings.like(_site.get("STATIC_ROOT"), COMPRESS_ROOT)
 STORAGES = {**_site["STORAGES"], "staticfiles": global_settings.STORAGES["staticfiles"]}
 if _local.place_of_uploads == "disk":
     MEDIA_ROOT = _disk.own(_local.uploads or "") or _site.get("MEDIA_ROOT", "")

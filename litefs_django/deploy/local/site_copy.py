@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,10 +18,12 @@ from litefs_django.checks.storages import file_fields
 from litefs_django.deploy.common.development_data import copy_database, local_databases
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.isolation import kernel, services
+from litefs_django.deploy.local.application import static_files
 from litefs_django.deploy.local.disks import fill
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.node_description import database_name
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
+from litefs_django.deploy.on_machine.site_files.unshared import below_static
 from litefs_django.media_root import is_on_disk
 
 _SERVICE_URL = re.compile(r"(redis|valkey|sentinel|(py)?amqp|sqs|kafka|nats|mqtt|mongodb|postgres|mysql)[\w+]*://")
@@ -28,6 +31,7 @@ _SERVICE_SETTING = re.compile(r"(RQ_QUEUES|DRAMATIQ_BROKER|ELASTICSEARCH_DSL|\w*
 _WITHOUT_SERVER = re.compile(r"locmem|memory|dummy|immediate|file|sqlite|database|diskcache", re.IGNORECASE)
 # The nodes only read these paths, or `services.replaced_settings` replaces them.
 _ONLY_READ = re.compile("STATIC|TEMPLATE|LOCALE|FIXTURE|CACHES|FILE_UPLOAD_TEMP_DIR|SESSION_FILE_PATH")
+_MAX_STATIC_COPY = 1 << 20  # bytes; a larger static file is linked
 
 
 def copy_site(site: LocalSite, console: Console) -> None:
@@ -57,7 +61,27 @@ def _copy(site: LocalSite) -> list[Path]:
     linked = fill(targets, without=left_out, writable=site.data_directories)
     for disk in targets:
         disk.link_static(site.directory, site.deploy.shared_directories)
+    _collect_static(site)
     return linked
+
+
+def _collect_static(site: LocalSite) -> None:
+    """Fill each node's STATIC_ROOT, in place of BUILD. A page may read a file there, such as a bundler's manifest."""
+    shared = below_static(site.deploy.shared_directories)
+    for name, path in static_files().items():
+        if any(map(Path(name).is_relative_to, shared)) or any(map(path.is_relative_to, site.data_directories)):
+            continue
+        for disk in site.disks.values():
+            with suppress(OSError):  # a broken link, or a name that is a directory in another source
+                _copy_or_link(path, disk.static_root / name)
+
+
+def _copy_or_link(path: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if path.stat().st_size > _MAX_STATIC_COPY:
+        target.symlink_to(path)
+    else:
+        shutil.copyfile(path, target)
 
 
 def describe_not_copied(site: LocalSite, linked: Iterable[Path]) -> str:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from django.core.files.storage import FileSystemStorage
@@ -57,6 +57,27 @@ def test_uploads_behind_a_link_are_copied(tmp_path: Path) -> None:
     assert own["MEDIA_URL"] == str(media)
     (own["OPTIONS"][0]["root"] / "a").unlink()
     assert (media / "a").read_text() == "upload"
+
+
+def test_each_node_has_the_static_files_in_its_static_root(tmp_path: Path) -> None:
+    """A page may read a manifest there, which the site has built into a source, or straight into STATIC_ROOT."""
+    shop = tmp_path / "shop"
+    files = {"dist/app.json": "new", "collected/app.json": "old", "collected/built.json": "built"}
+    for name, text in (files | {"collected/media/a.txt": "upload", "collected/charts/a.svg": ""}).items():
+        (shop / name).parent.mkdir(parents=True, exist_ok=True)
+        (shop / name).write_text(text)
+    with override_settings(
+        INSTALLED_APPS=["django.contrib.staticfiles"],
+        STATICFILES_DIRS=[shop / "dist"],
+        STATIC_ROOT=shop / "collected",
+        MEDIA_ROOT=shop / "collected/media",
+        LITEFS_DEPLOY={"SHARED_DIRECTORIES": ["STATIC_ROOT/charts"]},
+    ):
+        site = LocalSite(shop, tmp_path / "nodes")
+        site_copy.copy_site(site, MagicMock())
+    for disk in site.disks.values():
+        found = {path.name: path.read_text() for path in disk.static_root.rglob("*.*")}
+        assert found == {"app.json": "new", "built.json": "built"}
 
 
 def test_the_copy_has_as_much_of_the_repository_as_the_settings_use(tmp_path: Path) -> None:
