@@ -135,6 +135,42 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     assert local.files() == before
 
 
+@pytest.mark.exhaustive
+def test_a_site_with_tasks_and_files_needs_no_line(local: Local) -> None:
+    settings = """
+        INSTALLED_APPS += ["huey.contrib.djhuey"]
+        HUEY = {"huey_class": "huey.SqliteHuey", "filename": BASE_DIR / "huey.db", "immediate": False}
+        EXPORTS = BASE_DIR / "exports"
+    """
+    tasks = """
+        from django.conf import settings
+        from huey.contrib.djhuey import task
+
+        @task()
+        def export(name):
+            (settings.EXPORTS / name).touch()
+    """
+    urls = """
+        import os
+        from django.conf import settings
+        from django.http import HttpResponse
+        from shop.tasks import export
+
+        urlpatterns += [path("export/<name>", lambda request, name: HttpResponse(export(name).id))]
+        urlpatterns += [path("exports", lambda request: HttpResponse(" ".join(sorted(os.listdir(settings.EXPORTS)))))]
+    """
+    local.checkout.add({"shop/settings.py": settings, "shop/tasks.py": tasks, "shop/urls.py": urls})
+    local.checkout.add({".gitignore": "huey.db"})
+    with local.serving():
+        survivor = next(name for name in local.urls if name != local.primary)
+        local.get(survivor, "/export/a")
+        wait_until(lambda: local.get(survivor, "/exports") == "a", "the worker has run the task")
+        local.run("kill", local.primary)
+        local.get(survivor, "/export/b")
+        wait_until(lambda: local.get(survivor, "/exports") == "a b", "the next primary has run the task")
+    assert "The nodes assume these settings" in local.output
+
+
 def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
     urls = """
         from django.conf import settings

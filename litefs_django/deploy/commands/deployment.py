@@ -5,17 +5,17 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands import interruption
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.destinations import check_destinations
-from litefs_django.deploy.project.first_settings import FirstArguments, settings_module
+from litefs_django.deploy.project.first_settings import FirstArguments
 from litefs_django.deploy.project.loading import Loader
 from litefs_django.deploy.project.settings_file import (
     PRODUCTION,
@@ -24,6 +24,7 @@ from litefs_django.deploy.project.settings_file import (
     check_variables,
     choose_deployment,
 )
+from litefs_django.deploy.review.first_fix import generate_settings
 
 
 class Deployment:
@@ -48,17 +49,21 @@ class Deployment:
         self.is_new_site = first is not None
         self.is_saved = bool(file.text)  # False while the generated settings are only in memory
         self.checkout = Loader.for_checkout(file.project, temporary)
+        self.fix = Fix()  # what the generated settings add for this site
         self._is_named = is_named
 
         if first is not None:
             check_destinations(first.as_settings().machines)
             console.announce(first.as_settings().domains[0], file.path.name)
-            if not file.text:
-                file = replace(file, text=settings_module(file, first, self.checkout, console, is_dry_run=is_dry_run))
-        elif not file.text:
+        if file.text:
+            settings, self.loaded = file.load(self.checkout)
+        elif first is not None:
+            file, settings, self.loaded, self.fix = generate_settings(
+                file, first, self.checkout, console, is_dry_run=is_dry_run
+            )
+        else:
             raise _as_missing_settings(file)
         self.file = file
-        settings, self.loaded = file.load(self.checkout)
 
         check_same_site(file, settings)
         if first is None:

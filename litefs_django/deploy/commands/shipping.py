@@ -6,16 +6,19 @@ They check the site, ask the owner, and pack the release. rollout/deploying.py t
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.deploy.commands import dry_run, replacing
+from litefs_django.deploy.commands import dry_run, key_copy, replacing
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.prechecks import run_prechecks
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
+from litefs_django.deploy.project.first_settings import MAIL_ADMINS
+from litefs_django.deploy.review.first_fix import describe
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -42,6 +45,10 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
 
         deployment.note_machines()
         replacing.check_deploy(cluster, deployment.console)
+        copies_key = key_copy.needs_copy(deployment, checked, replaces_secrets=choices.replace_secrets)
+        _print_additions(deployment, copies_key=copies_key)
+        if deployment.fix.lines:
+            deployment.console.confirm("Deploy with these settings")
         clearance.dns.announce()
         clearance.dns.confirm()
         copies_data = choices.copy_data
@@ -50,6 +57,8 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         clearance.dns.prove()
 
         secrets = installing.cluster_secrets(cluster)
+        if copies_key and key_copy.save_copy(deployment, secrets["SECRET_KEY"]):
+            _add_key(checked.builder, secrets)
         release = _pack(deployment, clearance, checked.builder, secrets, choices)
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
@@ -92,10 +101,15 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     deployment.note_machines()
     replacing.check_deploy(cluster, deployment.console, is_dry_run=True)
     clearance.dns.announce()
+    secrets = installing.cluster_secrets(cluster)
+    copies_key = key_copy.needs_copy(deployment, checked, replaces_secrets=choices.replace_secrets)
+    _print_additions(deployment, copies_key=copies_key)
+    if copies_key:
+        _add_key(checked.builder, secrets)
     if cluster.newest is None:
         lines = _plan_first_deploy(deployment, data, choices.copy_data)
     else:
-        release = _pack(deployment, clearance, checked.builder, installing.cluster_secrets(cluster), choices)
+        release = _pack(deployment, clearance, checked.builder, secrets, choices)
         if clearance.deployed_release is not None:
             _plan_sharing(deployment, clearance.deployed_release, release)
         ttl = checked.builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")  # as in the release's file "lease_ttl"
@@ -134,6 +148,26 @@ def _save_new_settings(deployment: Deployment, clearance: Clearance) -> None:
         return
     deployment.file.path.write_text(deployment.file.text, "utf-8")
     deployment.console.note(f"Wrote {deployment.file.path}. {next_step}")
+    if clearance.refusals:  # the next run finds the file, and adds nothing
+        _print_additions(deployment, copies_key=False)
+
+
+def _print_additions(deployment: Deployment, *, copies_key: bool) -> None:
+    """Show what this deploy adds to the generated settings and to the environment file."""
+    note = deployment.console.note
+    if deployment.fix.lines:
+        note(f"For this site, the generated {deployment.file.path.name} has:{describe(deployment.fix)}")
+    if MAIL_ADMINS in deployment.fix.settings:  # they may be the authors of a public project
+        admins = (entry if isinstance(entry, str) else entry[-1] for entry in deployment.loaded.values["ADMINS"])
+        note(f"Alerts go to ADMINS: {', '.join(admins)}")
+    if copies_key:
+        note(f"The deploy adds the generated SECRET_KEY to {deployment.cluster.deploy.env_file}.")
+
+
+def _add_key(builder: ReleaseBuilder, secrets: dict[str, str]) -> None:
+    """Give the release the file's new variable. Otherwise, the next deploy would restart the nodes for it."""
+    environment = {**builder.site.environment, "SECRET_KEY": secrets["SECRET_KEY"]}
+    builder.site = replace(builder.site, environment=environment)
 
 
 def _pack(

@@ -15,7 +15,7 @@ from litefs_django.deploy import node_settings
 from litefs_django.deploy.isolation import guard, services
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.local.disks import Disk
-from litefs_django.deploy.local.node_description import NodeDescription, database_name
+from litefs_django.deploy.local.node_description import NodeDescription, database_name, run_lines
 
 _default_storage = global_settings.STORAGES["default"]
 
@@ -56,6 +56,7 @@ def _configure_like_a_machine(site: dict[str, Any]) -> None:
             "ENGINE": _local.engines.get(alias, node_settings.ENGINE),
             "NAME": os.path.join(_offline, name),
         }
+    run_lines(_local.lines, site)
 
 
 def _local_litefs(of_machine: dict[str, Any]) -> dict[str, Any]:

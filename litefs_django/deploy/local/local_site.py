@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Mapping
+from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -21,26 +22,29 @@ from litefs_django.checks.storages import disk_storages
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_uploads, unused_media_root
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.disks import NO_PATH, Disk, built_static
-from litefs_django.deploy.local.node_description import PlaceOfUploads
+from litefs_django.deploy.local.node_description import PlaceOfUploads, run_lines
 from litefs_django.deploy.local.workspace import NAMES
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
+from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
+from litefs_django.deploy.review.first_fix import describe, first_fix
 from litefs_django.media_root import SHARES_MEDIA_ROOT, is_on_disk
 
-_USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES", "WORKERS")  # of LITEFS_DEPLOY
+_USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SCHEDULE", "SHARED_DIRECTORIES", "WORKERS")
 
 
 class LocalSite:
     """Decides what the local nodes copy and share.
 
     The nodes run with the settings for development. They take the choices of a deploy, such as workers and shared
-    directories, from litefs_settings.py, or from the settings for development if the project has no such file yet.
+    directories, from litefs_settings.py. Without that file, they assume what a first deploy would write into it.
     """
 
     def __init__(self, directory: Path, workspace: Path) -> None:
@@ -59,6 +63,7 @@ class LocalSite:
         # BUILD does not run here, so one node writes these files, and the others need them.
         built = [f"{STATIC}/{name}" for name in built_static(values)]
         self.deploy = replace(deploy, shared_directories=list(dict.fromkeys([*deploy.shared_directories, *built])))
+        self.assumed = Fix()  # see `assume_fixes`
 
     def _load_deployed(self) -> None:
         try:
@@ -72,6 +77,48 @@ class LocalSite:
                 f"{layout.SETTINGS_FILE} was loaded with the network and production's secrets, because "
                 f"{loaded.online_reason}."
             )
+
+    def assume_fixes(self, console: Console) -> None:
+        """Add what a first deploy would write. Call this before the use of any cached property but `root`."""
+        project = Project(
+            directory=self.directory,
+            root=self.root,
+            deployment=PRODUCTION,
+            file=layout.SETTINGS_FILE,
+            deploy=self.deploy,
+            loaded=self._as_deployed(),
+        )
+        try:
+            fix = first_fix(project)
+        except DeployError as error:  # git has failed, which the nodes do not need
+            console.note(f"Warning: the nodes lack the settings that a first deploy would add. {error}")
+            return
+        if self._file.text:
+            # The file has the choices. But the settings for development have their own logs and their own queue.
+            fix = Fix(directories=fix.directories, settings=fix.settings)
+        if not fix.lines:
+            return
+        console.note(f"The nodes assume these settings, as a first deploy does:{describe(fix)}")
+        if fix.schedule:
+            console.note("Only the machines run SCHEDULE. To try a command here, use `litefs_local manage`.")
+        self.assumed = fix
+        self.deploy = replace(
+            self.deploy,
+            shared_directories=[*self.deploy.shared_directories, *fix.shared_directories],
+            directories=[*self.deploy.directories, *fix.directories],
+            workers=[*self.deploy.workers, *fix.workers],
+            schedule={**self.deploy.schedule, **fix.schedule},
+        )
+        values = deepcopy(dict(self.loaded.values))
+        run_lines(fix.settings, values)
+        self.loaded = replace(self.loaded, values=json.loads(json.dumps(as_plain(values))))
+
+    def _as_deployed(self) -> LoadedSettings:
+        """Return the settings for development, with the directories that the nodes share."""
+        values = {**self.loaded.values, "LITEFS_DEPLOY": {"SHARED_DIRECTORIES": self.deploy.shared_directories}}
+        if self.place_of_uploads == "directory":
+            values |= {SHARES_MEDIA_ROOT: True, "MEDIA_ROOT": str(self.media_root)}
+        return replace(self.loaded, values=values, base=self.loaded.values)
 
     def assume_readers(self, console: Console) -> None:
         """Decide who may read the uploads, unless the owner has. No cached property depends on this."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from litefs_django._litefs.system.json_records import from_json
 
@@ -18,6 +19,11 @@ PlaceOfUploads = Literal["directory", "disk", "storage"]
 
 def database_name(alias: str) -> str:
     return f"{alias}.sqlite3"
+
+
+def run_lines(lines: Iterable[str], values: dict[str, Any]) -> None:
+    """Change the values of settings by lines that are meant for the end of litefs_settings.py."""
+    exec("\n".join(lines), {"os": os}, values)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +39,7 @@ class NodeDescription:
     public_uploads: bool | list[str]
     directories: list[str]
     shared_directories: list[str]
+    lines: list[str]  # of settings, which a first deploy would write
     uploads: str | None  # the directory of the default storage, if it has only uploads
     media_root: str
     needs_media_root: bool  # the site sets none, or one that cannot be shared

@@ -69,6 +69,7 @@ def _describe(site: LocalSite, binary: Path) -> NodeDescription:
         public_uploads=site.deploy.public_uploads,
         directories=site.deploy.directories,
         shared_directories=site.deploy.shared_directories,
+        lines=list(site.assumed.settings),
         uploads=str(site.uploads) if site.uploads else None,
         media_root=str(site.media_root),
         needs_media_root=not settings.MEDIA_ROOT or site.media_root != Path(settings.MEDIA_ROOT),

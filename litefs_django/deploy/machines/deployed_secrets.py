@@ -47,8 +47,11 @@ class DeployedSecrets:
         return cls(variables, release.replaced_secrets, facts.secret_key, facts.litefs_secret)
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
-        """Return the names of the variables that are added, changed or removed."""
-        return sorted(name for name in {*new, *self.variables} if new.get(name) != self.variables.get(name))
+        """Return the names of the variables that are added, changed or removed. The generated key is a default."""
+        default = {"SECRET_KEY": self.generated_key}
+        before = default | dict(self.variables)
+        after = default | dict(new)
+        return sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
 
     def losses(self, new: Mapping[str, str], key_names: Collection[str]) -> list[str]:
         """Return the changes that need the owner's consent. The site takes its SECRET_KEY from one of `key_names`."""

@@ -18,6 +18,7 @@ from litefs_django._litefs.config import validators
 from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_databases, unused_media_root
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.machine import resolve_destination
@@ -27,10 +28,11 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
-from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, LOGS_AND_CACHES, Project
+from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
 from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
 
+MAIL_ADMINS = 'LITEFS["ALERTS"]["MAIL_ADMINS"] = True'
 _KEY_LENGTH = 60  # of a made-up SECRET_KEY; the settings may refuse a short one
 
 
@@ -83,10 +85,32 @@ def _destinations(deploy: DeploySettings) -> set[tuple[str, bool]]:
     return {(destination, name in deploy.witnesses) for name, destination in deploy.machines.items()}
 
 
-def settings_module(
+@dataclass(frozen=True, kw_only=True)
+class Draft:
+    """The settings module, before the fixes for the site are known."""
+
+    project: Path  # the directory of manage.py
+    values: Mapping[str, object]  # for the template
+    own: Fix  # the part of LITEFS_DEPLOY that the site's own settings have for litefs_local
+
+    def render(self, fix: Fix) -> str:
+        """Return the text of the module with this fix."""
+        whole = Fix.combine([self.own, fix])
+        added = {
+            "workers": _as_code(whole.workers),
+            "schedule": _as_python(whole.schedule),
+            "directories": _as_code(whole.directories),
+            "shared_directories": _as_code(whole.shared_directories),
+            "lines": whole.settings,
+            "mail_admins": MAIL_ADMINS,
+        }
+        return render(self.project, "litefs_settings.py-tpl", {**self.values, **added})
+
+
+def draft_settings(
     file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console, *, is_dry_run: bool = False
-) -> str:
-    """Load the site's own settings, ask the owner what they do not show, and return the text of the module."""
+) -> Draft:
+    """Load the site's own settings, and ask the owner what they do not show."""
     deploy = first.as_settings()
     backup = first.backup_url()
     module = _choose_module(file, first)
@@ -122,33 +146,38 @@ def settings_module(
         "balancer": deploy.balancer,
         "dns": deploy.dns,
         "backup": backup and json.dumps(backup),
-        "mails_admins": bool(loaded.values.get("ADMINS")) and console.agrees("Mail ADMINS when the cluster needs help"),
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
-        "directories": json.dumps(_directories(project), ensure_ascii=False),
-        "workers": _own_value(loaded, "WORKERS"),
-        "shared_directories": _own_value(loaded, "SHARED_DIRECTORIES"),
+        "renamed_databases": _as_python(_renamed_databases(loaded)),
         "public_uploads": _public_uploads(file, loaded, console, is_dry_run=is_dry_run),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
-    return render(file.project, "litefs_settings.py-tpl", values)
+    return Draft(project=file.project, values=values, own=_own_choices(loaded, deploy))
+
+
+def _own_choices(loaded: LoadedSettings, deploy: DeploySettings) -> Fix:
+    """Return the directories and the jobs in the site's own LITEFS_DEPLOY. Raise DeployError if one is invalid."""
+    raw = loaded.values.get("LITEFS_DEPLOY", {})
+    used = {key: raw[key] for key in ("DIRECTORIES", "SHARED_DIRECTORIES", "WORKERS", "SCHEDULE") if key in raw}
+    own = parse_deploy_settings({**used, "DOMAINS": deploy.domains, "MACHINES": deploy.machines})
+    return Fix(
+        shared_directories=own.shared_directories,
+        directories=own.directories,
+        workers=own.workers,
+        schedule=own.schedule,
+    )
 
 
 def _public_uploads(file: SettingsFile, loaded: LoadedSettings, console: Console, *, is_dry_run: bool) -> str:
     """Return the code for PUBLIC_UPLOADS: the site's own value, or the owner's answer."""
-    if "PUBLIC_UPLOADS" in loaded.values.get("LITEFS_DEPLOY", {}) or not upload_access.has_uploads():
-        return _own_value(loaded, "PUBLIC_UPLOADS")
+    own = loaded.values.get("LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS")
+    if own is not None or not upload_access.has_uploads():
+        return str(own) if isinstance(own, bool) else _as_code(own or [])
     if is_dry_run:
         is_public = upload_access.assume(console, "The dry run assumes")
     else:
         is_public = upload_access.ask(console, file.path.name)
     return "True" if is_public else "[]"
-
-
-def _own_value(loaded: LoadedSettings, key: str) -> str:
-    """Return the code of a value that the site's own settings have for litefs_local."""
-    value = loaded.values.get("LITEFS_DEPLOY", {}).get(key, [])
-    return str(value) if isinstance(value, bool) else json.dumps(value, ensure_ascii=False)
 
 
 def _choose_module(file: SettingsFile, first: FirstArguments) -> str:
@@ -219,6 +248,13 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
     return names
 
 
+def _renamed_databases(loaded: LoadedSettings) -> dict[str, str]:
+    """Return the file name of each database that keeps its ENGINE, which uses LiteFS already, but has a path."""
+    own = loaded.values.get("DATABASES", {})
+    paths = {alias: Path(database.get("NAME") or "") for alias, database in own.items() if conf.uses_litefs(database)}
+    return {alias: path.name for alias, path in paths.items() if len(path.parts) > 1}
+
+
 def _has_storage_on_disk(loaded: LoadedSettings) -> bool:
     """Return False if the default storage keeps its files elsewhere, such as in S3."""
     backend = loaded.values.get("STORAGES", {}).get("default", global_settings.STORAGES["default"]).get("BACKEND")
@@ -239,22 +275,15 @@ def _new_media_root(project: Project) -> str:
     return unused_media_root(project.directory).name
 
 
-def _directories(project: Project) -> list[str]:
-    """Return the directories to keep. Several machines do not share them, so they get only those of logs and caches."""
-    names = set()
-    for place, path in project.written_paths.items():
-        if project.is_in_media_root(path) or project.shares(path) or path.suffix in DATABASE_EXTENSIONS:
-            continue
-        if not project.is_cluster or LOGS_AND_CACHES.match(place):
-            names.add(project.name(path))
-    return sorted(names)
-
-
 def _build_commands(loaded: LoadedSettings) -> Iterator[str]:
     if any("staticfiles" in name.lower() for name in loaded.values.get("INSTALLED_APPS", ())):
         yield "collectstatic --noinput"
     if loaded.has_app("compressor") and loaded.values.get("COMPRESS_OFFLINE"):
         yield "compress --force"
+
+
+def _as_code(texts: Sequence[str]) -> str:
+    return json.dumps(texts, ensure_ascii=False)
 
 
 def _as_python(texts: Mapping[str, str]) -> list[tuple[str, str]]:

@@ -40,6 +40,8 @@ class OldSecrets:
         # The key may also be the generated one, or come from the code or from a variable with any name.
         new_keys = _accepted_keys(cluster, present)
         old_keys = _accepted_keys(cluster, earlier)
+        # The present release has the same key without this variable.
+        returning -= {name for name in returning if name not in new and old[name] in new_keys[:1]}
         if not (new_keys and old_keys):
             # The keys are unknown, so guess from the names.
             returning |= {name for name in lacking if "SECRET" in name}

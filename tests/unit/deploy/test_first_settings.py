@@ -1,16 +1,19 @@
-"""The manual shows the settings that the first deploy writes."""
+"""The settings that the first deploy writes."""
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.machine import ROOT
 from tests.support.markdown import code_blocks, section
-from tests.unit.deploy.checkout import Checkout
+from tests.unit.deploy.checkout import FIRST, Checkout
 
 # Only this step of the deploy runs, because the later ones would look the manual's domain up in DNS.
 _WRITE = """
 from pathlib import Path
 from unittest.mock import Mock
-from litefs_django.deploy.project.first_settings import FirstArguments, settings_module
+from litefs_django.deploy.common.fix import Fix
+from litefs_django.deploy.project.first_settings import FirstArguments, draft_settings
 from litefs_django.deploy.project.loading import Loader
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 
@@ -18,7 +21,8 @@ first = FirstArguments(
     domain={domain!r}, machines={machines!r}, witness=None, backup=None, balancer=False, dns=None, base_settings=None
 )
 file = SettingsFile(Path.cwd(), PRODUCTION)
-file.path.write_text(settings_module(file, first, Loader.for_checkout(file.project, file.project.parent), Mock()))
+draft = draft_settings(file, first, Loader.for_checkout(file.project, file.project.parent), Mock())
+file.path.write_text(draft.render(Fix()))
 """
 
 
@@ -30,3 +34,65 @@ def test_manual_shows_the_generated_settings(checkout: Checkout) -> None:
 
     written = (checkout.path / "litefs_settings.py").read_text().replace("shop.settings", "mysite.settings")
     assert code_blocks(section(page, "The generated settings"))[0].text == written
+
+
+WITH_NEEDS = {
+    "shop/settings.py": """
+        INSTALLED_APPS += ["huey.contrib.djhuey"]
+        HUEY = {"huey_class": "huey.SqliteHuey", "filename": BASE_DIR / "huey.db", "immediate": False}
+        EXPORTS = BASE_DIR / "exports"
+        LOGGING = {"version": 1, "handlers": {"file": {"class": "logging.FileHandler", "delay": True}}}
+        LOGGING["handlers"]["file"]["filename"] = BASE_DIR / "logs/site.log"
+        CRONJOBS = [("0 4 * * *", "shop.jobs.report")]
+        ADMINS = ["ada@site.test"] if "MAILERS" in globals() else [("Ada", "ada@site.test")]
+    """,
+    "shop/models.py": """
+        from django.core.files.storage import FileSystemStorage
+        from django.db import models
+        class Invoice(models.Model):
+            scan = models.FileField(storage=FileSystemStorage("scans", "/scans/"))
+    """,
+    "requirements.txt": "huey",
+    ".gitignore": "huey.db",
+}
+_PRINT = """
+    deploy = settings.LITEFS_DEPLOY
+    print(deploy["SHARED_DIRECTORIES"], deploy["DIRECTORIES"], deploy["PUBLIC_UPLOADS"], len(deploy["SCHEDULE"]))
+    print(deploy["WORKERS"][0], settings.HUEY["huey_class"], settings.ONLINE_LITEFS["ALERTS"]["MAIL_ADMINS"])
+"""
+
+
+@pytest.mark.slow
+def test_the_first_deploy_writes_what_the_site_needs(checkout: Checkout) -> None:
+    checkout.add(WITH_NEEDS)
+    result = checkout.deploy(*FIRST, "--noinput")
+    assert result.has_begun, result.refusal
+    assert '"SHARED_DIRECTORIES": ["exports", "scans"]' in result.stdout
+    directories, jobs = checkout.printed_on_machine(_PRINT).splitlines()
+    assert directories == "['exports', 'scans'] ['logs'] [] 1"
+    assert jobs.startswith("python manage.py run_huey")
+    assert jobs.endswith(" litefs_django.huey.DatabaseHuey True")
+
+
+@pytest.mark.exhaustive
+def test_the_owner_sees_the_lines_first(checkout: Checkout) -> None:
+    checkout.add(WITH_NEEDS)
+    assert "run_huey" in checkout.deploy(*FIRST, "--dry-run").stdout
+    assert not (checkout.path / "litefs_settings.py").exists()
+
+    result = checkout.deploy(*FIRST, answers="n\n")
+    assert result.refusal.startswith("Canceled.")
+    assert "run_huey" in result.stdout.partition("Deploy with these settings?")[0]
+    assert not (checkout.path / ".env.production").exists()
+    assert checkout.deploy(*FIRST).has_begun  # with the file, which the owner may have changed
+
+
+@pytest.mark.exhaustive
+def test_a_site_keeps_an_engine_that_extends_ours(checkout: Checkout) -> None:
+    backend = "from litefs_django.db.backends.sqlite3.base import DatabaseWrapper"
+    settings = 'DATABASES["default"]["ENGINE"] = "shop.backend"\nLITEFS = {"ENABLED": False}'
+    checkout.add({"shop/backend/base.py": backend, "shop/settings.py": settings})
+    result = checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    printed = checkout.printed_on_machine('print(settings.DATABASES["default"]["ENGINE"], settings.ONLINE_NAMES)')
+    assert printed == "shop.backend {'default': 'db.sqlite3'}"

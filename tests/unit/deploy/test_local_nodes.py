@@ -138,6 +138,29 @@ def test_the_hints_for_files_and_tasks_end_their_problems(tmp_path: Path, monkey
             assert summary() == ""
 
 
+@pytest.mark.parametrize("has_file", [False, True])
+def test_the_nodes_assume_the_lines_of_a_first_deploy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_file: bool
+) -> None:
+    """With litefs_settings.py, the workers and the shared directories are the owner's choice."""
+    subprocess.run(["git", "init", "--quiet", "--template=", tmp_path], check=True)
+    (tmp_path / "manage.py").touch()
+    (tmp_path / "litefs_settings.py").write_text("LITEFS_DEPLOY = {}" if has_file else "")
+    monkeypatch.setattr(LocalSite, "_load_deployed", lambda site: None)
+    with override_settings(
+        EXPORTS=tmp_path / "exports",
+        LOG_DIR=tmp_path / "logs",
+        HUEY={"huey_class": "huey.SqliteHuey", "filename": tmp_path / "huey.db"},
+    ):
+        site = LocalSite(tmp_path, tmp_path / "nodes")
+        site.loaded.values["INSTALLED_APPS"] = ["huey.contrib.djhuey"]
+        site.assume_fixes(Mock())
+    assert site.loaded.values["HUEY"]["huey_class"] == "litefs_django.huey.DatabaseHuey"
+    assert site.deploy.directories == ["logs"]
+    assert site.deploy.shared_directories == ([] if has_file else ["exports"])
+    assert bool(site.deploy.workers) is not has_file
+
+
 @pytest.mark.slow
 def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
     checkout = Checkout(tmp_path)
