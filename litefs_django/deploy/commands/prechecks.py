@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,7 +14,6 @@ from litefs_django._litefs.system.systemd import parse_next_run
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
-from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
@@ -151,8 +150,7 @@ def _check_site(
         env_file = cluster.deploy.env_file
         clearance.refusals.add(f"SECRET_KEY is empty. In {env_file}, give it a value or remove its line.")
     clearance.warnings += review.warnings
-    findings = [*review.findings, *_check_key(project, review, environment, deployment.console)]
-    _sort_findings(deployment, clearance, findings)
+    _sort_findings(deployment, clearance, review.findings)
     if review.site is None or review.description is None or requirements is None:
         return None
     return CheckedRelease(
@@ -188,23 +186,6 @@ def _has_several_processes(cluster: Cluster, environment: Mapping[str, str]) -> 
     return len(cluster.deploy.data_nodes) > 1 or bool(cluster.deploy.workers) or workers != "1"
 
 
-def _check_key(
-    project: Project, review: ReleaseReview, environment: Mapping[str, str], console: Console
-) -> Iterator[Finding]:
-    is_silenced = "litefs_django.W116" in project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
-    has_backup = review.site is not None and "backup" in review.site.extras
-    if has_backup and review.secret_key not in environment.values() and not is_silenced:
-        command = console.command("secret-key")
-        yield Finding(
-            "W116",
-            "Only the machines have the site's SECRET_KEY. After their loss, the backup returns the data, but all "
-            "users are logged out, and signed or encrypted data is unreadable.",
-            f'After the deploy, get the key with "manage.py {command}". Set it as SECRET_KEY in '
-            f"{project.deploy.env_file}, and keep a copy of that file.",
-            needs_env_file=True,
-        )
-
-
 def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Sequence[Finding]) -> None:
     """Add each finding to the refusals or to the warnings."""
     refusals = clearance.refusals
@@ -238,7 +219,7 @@ def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_consent:
     key_names = [variable for variable, value in new.items() if value == secret_key]
     changed = deployed.changed(new)
     if secret_key == deployed.variables.get("SECRET_KEY", deployed.generated_key):
-        # The owner has copied the machines' key into the file, as W116 advises.
+        # The owner has copied the machines' key into the file, under the name that the site reads.
         changed = [name for name in changed if name in deployed.variables or name not in key_names]
     if changed:
         console.note(f"{env_file} changes these variables: {', '.join(changed)}")

@@ -50,6 +50,7 @@ def launch(manage_py: Path, console: Console) -> None:
             stack.enter_context(workspace.owned())
             stack.callback(ignore_signals)  # while the workspace is removed
         site = LocalSite(manage_py.parent, workspace.path)
+        site.assume_fixes(console)
         site.assume_readers(console)
         ports = dict(zip(NAMES, _reserve_ports(stack), strict=False))
         members = create_nodes(site, ports, binary)

@@ -74,11 +74,9 @@ def deploy_first(project: Project, machines: Machines) -> None:
     project.deploy(*FIRST, "--dns=ddns", "--backup=file:///shared", "--no-copy-data", "--noinput")
     project.append(SETTINGS, 'LITEFS_DEPLOY["DNS_TTL"] = 2')
     project.deploy()
-    assert "(litefs_django.W116)" in project.deploy("--dry-run")
     key = project.deploy("secret-key").splitlines()[-1]
     assert key in machines.run(2, "cat /etc/litefs-site/secrets")
-    project.append(".env.production", f"SECRET_KEY={key}")
-    assert "W116" not in project.deploy("--dry-run")
+    assert f"SECRET_KEY={key}\n" in (project.path / ".env.production").read_text()
     project.deploy("manage", "shell", f"--command={UPLOAD}")
 
 

@@ -84,7 +84,7 @@ def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
 @pytest.mark.slow
 def test_a_copy_of_the_generated_key_is_no_change(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
-    checkout.add({".env.production": "SECRET_KEY=k\nAPI_KEY=new"})
+    (checkout.path / ".env.production").write_text("SECRET_KEY=k\nAPI_KEY=new")
     checkout.pretend_deployed()
     result = checkout.deploy("--noinput")
     assert result.has_begun, result.refusal

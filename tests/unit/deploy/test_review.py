@@ -96,7 +96,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     checkout.add({"shop/urls.py": "from django.contrib.auth import urls\nurlpatterns += urls.urlpatterns"})
     checkout.add({"celery/__init__.py": ""})
     result = checkout.deploy(*FIRST, "--base-settings=shop.online", VERBOSE, REGION="west")
-    assert result.errors == {"E101", "E111", "E112", "E113", "E114", "E117", "E119"}
+    assert result.errors == {"E111", "E113", "E114", "E117", "E119"}
     assert {"W112", "W120"} <= result.warnings
     assert "these settings differ: REGION, REGISTRATION_OPEN." in result.refusal
     assert "hunter2" not in result.stdout + result.stderr
@@ -105,8 +105,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": ON_DISK})
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, REGION="west")
     assert result.refusal == ""
-    assert result.warnings == {"W103", "W107", "W108", "W110", "W112", "W114", "W120"}
-    assert "keeps var/exports" in result.stdout, re.findall("W103.*", result.stdout)
+    assert result.warnings == {"W108", "W110", "W112", "W114", "W120"}
     assert "notes.txt" not in result.file("files of the project")
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
@@ -117,11 +116,10 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
 def test_alerts_by_mail(checkout: Checkout) -> None:
     admin = "a@site.test" if django.VERSION >= (6,) else ("A", "a@site.test")
     checkout.add({SETTINGS: f"ADMINS = [{admin!r}]"})
-    for arguments in ([], ["--noinput"]):
-        result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, *arguments)
-        assert '\n# LITEFS["ALERTS"]["MAIL_ADMINS"] = True' in result.file("litefs_settings.py")
-        assert "Nobody gets a message" in result.stdout
-        assert 'SERVER_EMAIL = "noreply@site.test"' in result.stdout
+    result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
+    assert '\nLITEFS["ALERTS"]["MAIL_ADMINS"] = True' in result.file("litefs_settings.py")
+    assert "Alerts go to ADMINS: a@site.test" in result.stdout
+    assert 'SERVER_EMAIL = "noreply@site.test"' in result.stdout
     assert "Alerts by mail may reach nobody. Mail goes to " in checkout.deploy(*FIRST, answers="y\n").stdout
 
     checkout.add({SETTINGS: 'globals().pop("MAILERS", None)\nEMAIL_HOST = "smtp.site.test"'})

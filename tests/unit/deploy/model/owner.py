@@ -20,6 +20,7 @@ from litefs_django._litefs.system import waiting
 from litefs_django.deploy.commands import dispatch, interruption, shipping
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
+from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Refusals, Unreachable
 from litefs_django.deploy.machines import cluster, health, preflight
@@ -80,6 +81,7 @@ class Owner:
         monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
         monkeypatch.setattr(shipping, "run_prechecks", lambda site, stack, **_: self._check(site, stack, self._code))
+        monkeypatch.setattr(shipping.key_copy, "needs_copy", lambda *arguments, **options: False)
         monkeypatch.setattr(cluster, "wait", lambda futures: None)
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
         monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
@@ -153,7 +155,7 @@ class Owner:
         deployment = object.__new__(Deployment)
         settings = file.load()[0]
         vars(deployment).update(console=console, temporary=self._directory, file=file)
-        vars(deployment).update(checkout=None, is_saved=True, is_new_site=False, replace_settings=save)
+        vars(deployment).update(checkout=None, is_saved=True, fix=Fix(), is_new_site=False, replace_settings=save)
         deployment.cluster = cluster.Cluster(settings, console)
         return deployment
 
