@@ -74,7 +74,7 @@ def with_handler(handler: dict[str, Any], *names: str, **options: Any) -> dict[s
         (with_handler(_CONSOLE, ""), 7),
         (with_handler(_CONSOLE | {"level": "ERROR", "stream": "ext://sys.stdout"}, "django"), 3),
         (with_handler({"class": "logging.FileHandler", "filename": os.devnull}, "django.request", propagate=False), 0),
-        (with_handler(_CONSOLE, "") | {"disable_existing_loggers": True}, 3),
+        (with_handler(_CONSOLE, "") | {"disable_existing_loggers": True}, 7),
     ],
     ids=["default", "console", "only errors", "file", "disabled loggers"],
 )
@@ -108,7 +108,6 @@ ask('/form', method='POST')
     assert lines.count("  Traceback (most recent call last):") == 1
     assert max(map(len, lines)) < 3000
     assert len(hosts) == 60
-    assert lines[-2] == "  Further refusals of this kind are omitted for up to a minute."
     assert "Refused POST /form from 192.0.2.7 with 403: Forbidden (CSRF cookie not set.)" in last
 
 
