@@ -8,47 +8,16 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any
 
 from litefs_django.deploy.isolation import callers, kernel, libraries, real_paths, services
-from litefs_django.deploy.isolation.real_paths import of_content, of_entry
+from litefs_django.deploy.isolation.real_paths import of_content
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.isolation.stand_ins import StandIns
 
-
-class _Path(NamedTuple):
-    """A path among the arguments of an audit event. The positions are those in Python's "Audit events table"."""
-
-    resolve: Callable[[Any, int | None], str]  # `of_content` if the call follows a final link, or else `of_entry`
-    position: int
-    dir_fd_position: int | None = None
-
-    def real_path(self, arguments: tuple[Any, ...]) -> str:
-        dir_fd = None if self.dir_fd_position is None else arguments[self.dir_fd_position]
-        return self.resolve(arguments[self.position], dir_fd)
-
-
-# The paths that each audit event changes.
-_CHANGES = {
-    "os.chflags": [_Path(of_content, 0)],
-    "os.chmod": [_Path(of_content, 0, dir_fd_position=2)],
-    "os.chown": [_Path(of_content, 0, dir_fd_position=3)],
-    # The source counts, too: a write through the new link would reach it.
-    "os.link": [_Path(of_content, 0, dir_fd_position=2), _Path(of_entry, 1, dir_fd_position=3)],
-    "os.mkdir": [_Path(of_entry, 0, dir_fd_position=2)],
-    "os.remove": [_Path(of_entry, 0, dir_fd_position=1)],
-    "os.removexattr": [_Path(of_content, 0)],
-    "os.rename": [_Path(of_entry, 0, dir_fd_position=2), _Path(of_entry, 1, dir_fd_position=3)],
-    "os.rmdir": [_Path(of_entry, 0, dir_fd_position=1)],
-    "os.setxattr": [_Path(of_content, 0)],
-    "os.symlink": [_Path(of_entry, 1, dir_fd_position=2)],
-    "os.truncate": [_Path(of_content, 0)],
-    "os.utime": [_Path(of_content, 0, dir_fd_position=3)],
-}
 _CONNECTIONS = ("socket.connect", "socket.sendto", "socket.sendmsg")
 _LOOKUPS = ("socket.getaddrinfo", "socket.gethostbyname")
 _PROGRAMS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
@@ -102,11 +71,7 @@ class _Guard:
         self._has_left_network = False  # so the kernel also blocks libraries and programs
         self._sockets: dict[int, int] = {}  # the inode of each descriptor that the settings have connected
         # The hook keeps this dictionary, so change it in place.
-        self._checks = {
-            "open": self._check_open,
-            "sqlite3.connect": self._check_database,
-            **dict.fromkeys(_CHANGES, self._check_change),
-        }
+        self._checks = dict.fromkeys(real_paths.EVENTS, self._check_write)
 
     def install(self, *, may_mount: bool) -> None:
         isolation = self._isolation
@@ -118,7 +83,7 @@ class _Guard:
         elif not isolation.has_services:
             self.go_offline()
         if not may_mount:
-            self._are_writes_confined = kernel.confine_writes(isolation.writable)
+            self._are_writes_confined = kernel.confine_writes(isolation.writable_for_programs)
         StandIns(isolation, is_confined=self._are_writes_confined).install()
         checks = self._checks
 
@@ -147,28 +112,15 @@ class _Guard:
         descriptor = arguments[0].fileno()
         self._sockets[descriptor] = os.fstat(descriptor).st_ino
 
-    def _check_open(self, event: str, arguments: tuple[Any, ...]) -> None:
-        path, _, flags = arguments
-        if flags & real_paths.WRITING and not isinstance(path, int):
-            self._check_path(event, of_content(path))
+    def _check_write(self, event: str, arguments: tuple[Any, ...]) -> None:
+        for change in real_paths.changes(event, arguments):
+            if not self._isolation.may_write(change.path):
+                self._refuse_change(change)
 
-    def _check_database(self, event: str, arguments: tuple[Any, ...]) -> None:
-        path = real_paths.of_database(arguments[0])
-        if path and not real_paths.is_read_only(arguments[0]):
-            self._check_path(event, path)
-
-    def _check_change(self, event: str, arguments: tuple[Any, ...]) -> None:
-        for path in _CHANGES[event]:
-            self._check_path(event, path.real_path(arguments))
-
-    def _check_path(self, event: str, path: str) -> None:
-        if self._isolation.may_write(path):
-            return
-        # These two would change nothing, and callers expect the usual errors.
-        if event == "os.mkdir" and os.path.lexists(path):
-            raise _as_error(errno.EEXIST, path)
-        if event == "os.remove" and not os.path.lexists(path):
-            raise _as_error(errno.ENOENT, path)
+    def _refuse_change(self, change: real_paths.Change) -> None:
+        path = change.path
+        if change.has_no_effect:  # callers expect the usual errors
+            raise _as_error(errno.EEXIST if change.event == "os.mkdir" else errno.ENOENT, path)
         if "/__pycache__" in path or (sys.pycache_prefix and path.startswith(sys.pycache_prefix)):
             raise _as_error(errno.EACCES, path)  # Python continues without bytecode
         self._isolation.refuse("file", f"it changes {path}")

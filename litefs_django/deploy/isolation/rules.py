@@ -51,6 +51,7 @@ class Isolation:
     has_services: bool = False
     has_online_settings: bool = False
     has_own_tmp: bool = False  # True if each write below /tmp gets a stand-in
+    copy: Path | None = None  # of the project; the kernel confines it, but Python's calls are left to read_only.py
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for `inherited`."""
@@ -64,12 +65,20 @@ class Isolation:
         fields = json.loads(os.environ[VARIABLE])
         fields["directory"] = Path(fields["directory"])
         fields["also_writable"] = tuple(map(Path, fields["also_writable"]))
+        fields["copy"] = fields["copy"] and Path(fields["copy"])
         return cls(**fields)
 
     @cached_property
-    def writable(self) -> tuple[str, ...]:
+    def writable_for_programs(self) -> tuple[str, ...]:
         """The real paths, each with a final slash."""
-        return tuple(os.path.join(os.path.realpath(path), "") for path in (self.directory, *self.also_writable))
+        further = [Path(os.path.realpath(path)) for path in self.also_writable]
+        if self.copy:  # a link in it may lead to the real project
+            further = [path for path in further if path.is_relative_to(self.copy)]
+        return tuple(os.path.join(path, "") for path in (os.path.realpath(self.directory), *further))
+
+    @cached_property
+    def writable(self) -> tuple[str, ...]:
+        return (*self.writable_for_programs, f"{self.copy}/") if self.copy else self.writable_for_programs
 
     def may_write(self, real_path: str) -> bool:
         return f"{real_path}/".startswith(self.writable) or _NO_FILE.fullmatch(real_path) is not None

@@ -1,4 +1,4 @@
-"""Gives each node its own files. The copy of /home/ada/shop is NODE/disk/home/ada/shop, so relative paths stay right.
+"""Gives each node its own files. The copy of /home/ada/shop is ROOT/home/ada/shop, so relative paths stay right.
 
 cluster_settings.py imports this module, so it must not read `django.conf.settings`.
 """
@@ -31,8 +31,13 @@ class Disk:
     def static_root(self) -> Path:
         return self.directory / "static"
 
+    @property
+    def root(self) -> Path:
+        """The top of the copies. It is outside of `directory`, in all of which the node can write."""
+        return self.directory.parent / "copies" / self.directory.name / "disk"
+
     def copy_of(self, real: Path) -> Path:
-        return self.directory / "disk" / real.relative_to("/")
+        return self.root / real.relative_to("/")
 
     def own(self, path: str) -> str:
         """Return the node's path for an absolute path that leads into a place. Return any other text unchanged."""
@@ -60,8 +65,14 @@ class Disk:
     def empty(self, real: Path, kept: Collection[str]) -> None:
         """Remove the content of the node's copy of a directory, except below the relative paths in `kept`."""
         copy = self.copy_of(real).resolve()
-        if copy.is_relative_to(self.directory.resolve()) and copy.is_dir():  # a link may lead to the real files
+        if copy.is_relative_to(self.root.resolve()) and copy.is_dir():  # a link may lead to the real files
             _empty(copy, [(copy / name).resolve() for name in kept])
+
+    def create(self, directories: Iterable[Path]) -> None:
+        """Create the node's copies of these directories, which it cannot do in its read-only copy of their parents."""
+        for copy in map(self.copy_of, directories):
+            if copy.resolve().is_relative_to(self.root) and not copy.exists():  # a link may lead to the real files
+                copy.mkdir(parents=True)
 
     def link_static(self, project: Path, shared: Iterable[str]) -> None:
         """Let STATIC_ROOT lead to those of the shared directories that are below it."""

@@ -13,13 +13,12 @@ from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local import nodes
 from litefs_django.deploy.local.application import static_names
-from litefs_django.deploy.local.findings import place_for_options, summarize
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.nodes import Node
 from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_signals
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
-from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared, find_unshared_static
-from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared_static
+from litefs_django.deploy.read_only import place_for_lines
 
 # The format of _litefs/supervisor/processes/output.py. The site's server prints its lines as they are.
 _SUPERVISED = re.compile(r"\S+ \S+ (?P<level>[A-Z]+) web\d (?P<process>[\w-]+) \| (?P<text>.*)", re.DOTALL)
@@ -164,7 +163,7 @@ class Roles:
 
 
 class WrittenFiles:
-    """Searches the nodes' disks for files that only one of them has. Create it once the project is copied."""
+    """Searches STATIC_ROOT on the nodes for files that only one of them has. Create it once the project is copied."""
 
     def __init__(self, site: LocalSite) -> None:
         self._site = site
@@ -179,14 +178,9 @@ class WrittenFiles:
         self._reported.update(new)
         processor_time = time.thread_time() - began
         self.next_search = time.monotonic() + max(_MIN_PAUSE, _PAUSE_FACTOR * processor_time)
-        file = place_for_options(self._site.directory)
-        findings = (Finding("E136", found.message, *found.fix(file)) for found in new.values())
-        return summarize(findings, self._site, "Warning: the nodes have different files:", shortens_hints=False)
+        place = place_for_lines(self._site.directory)
+        return "\n".join(f"\nWarning: {found.describe(*place)}" for found in new.values())
 
     def _find(self) -> Iterator[Unshared]:
-        site = self._site
-        for disk in site.disks.values():
-            # These are shared, have their own findings, or belong to one node on purpose.
-            skipped = [disk.copy_of(path) for path in (*site.data_directories, *site.shared.values())]
-            yield from find_unshared(disk.copy_of(site.directory), disk.copy_of(site.root), self._since, skipped)
+        for disk in self._site.disks.values():
             yield from find_unshared_static(disk.static_root, self._since, collected=static_names())

@@ -23,11 +23,6 @@ def too_old(cluster: Cluster) -> list[Machine]:
     return [machine for machine in cluster.machines if machine.facts.is_too_old]
 
 
-def convert_releases(cluster: Cluster) -> None:
-    """Give the old releases the files that this version expects. Call this before the new one is installed."""
-    cluster.each(lambda machine: machine.change_files("add_file_lists"), too_old(cluster))
-
-
 def must_stop_all(cluster: Cluster) -> bool:
     """Return True if the site cannot serve without the nodes that are too old."""
     old = too_old(cluster)
@@ -43,12 +38,12 @@ def describe_stop(cluster: Cluster) -> str:
     )
 
 
-def stop_left_behind(cluster: Cluster, console: Console) -> None:
+def stop_left_behind(cluster: Cluster, console: Console, release: Release) -> None:
     """Stop the old nodes of a site that serves without them. They have missed its upgrade."""
     old = too_old(cluster)
     if old and not must_stop_all(cluster):
         with console.step(f"Stopping {names(old)}, whose litefs_django is too old"):
-            _stop(cluster, old)
+            _stop(cluster, old, release)
 
 
 def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Release) -> None:
@@ -69,20 +64,24 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
     report_rehearsal(cluster, console, release, from_json(Rehearsal, found))
 
 
-def stop_all(cluster: Cluster, console: Console) -> None:
+def stop_all(cluster: Cluster, console: Console, release: Release) -> None:
     """Stop the nodes, also for the time after a reboot. With a primary, they first get all its writes."""
     machines = [machine for machine in cluster.machines if machine.facts.current]
     with console.step("Stopping all nodes"):
         if cluster.primary is None:
-            _stop(cluster, machines)
+            _stop(cluster, machines, release)
             return
         with holding(cluster, console, cluster.running, aliases=[]):
             wait_for_replication(cluster, console)
-            _stop(cluster, machines)
+            _stop(cluster, machines, release)
 
 
-def _stop(cluster: Cluster, machines: Sequence[Machine]) -> None:
-    cluster.each(lambda machine: machine.change_and_read_facts("stop"), machines, may_die=True)
+def _stop(cluster: Cluster, machines: Sequence[Machine], release: Release) -> None:
+    def stop(machine: Machine) -> None:
+        machine.change_and_read_facts("stop")
+        machine.change_files("site_files", "take_over", release.id)
+
+    cluster.each(stop, machines, may_die=True)
     cluster.read_status()
 
 

@@ -1,74 +1,51 @@
-"""Takes care of the files that the site has written into its releases (on_machine/site_files/DESIGN.md).
-
-The owner gets a list of the files that the site no longer sees.
-"""
+"""Takes care of the files that a site has written into its releases (on_machine/site_files/DESIGN.md)."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from pathlib import Path
 
 from django.template.defaultfilters import pluralize
 
-from litefs_django.deploy import layout
+from litefs_django.deploy import layout, read_only
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.release import Release
 
-_EXAMPLES = 3  # file names in a message
-_KINDS = {
-    "release": f"moved to {layout.STATE}/rescued when that release is removed",
-    "rescued": "rescued from a removed release",
-    "kept": 'no longer in "DIRECTORIES"',
-    "conflict": "a different file has the same name",
-}
+_EXAMPLES = 3  # file names for each machine
+_MAX_DIRECTORIES = 200  # for which the advice is worked out
 
 
-class Survey:
-    """The output of `clean` in machine.sh: problems, and the JSON of `survey` in site_files/__main__.py."""
+def check_hidden(cluster: Cluster, console: Console, release: Release, project: Path) -> None:
+    """Ask before the first read-only release hides the files that the site has written into earlier ones."""
+    old = [machine for machine in cluster.machines if machine.facts.is_too_old]
+    answers = cluster.each(lambda machine: json.loads(machine.change_files("written_files", release.id)), old)
+    if found := {machine.name: names for machine, names in answers.items() if names}:
+        console.insist("\n".join(_describe(found, project)), "Deploy without these files")
 
-    def __init__(self, output: str) -> None:
-        lines = [line.partition("=") for line in output.split("\n")]
-        found: dict[str, Any] = next((json.loads(value) for name, _, value in lines if name == "survey"), {})
-        self.problems = [value for name, _, value in lines if name == "problem"]
-        self.groups: Sequence[Mapping[str, Any]] = found.get("groups", ())
+
+def _describe(found: Mapping[str, Sequence[str]], project: Path) -> Iterator[str]:
+    yield "The site has written files outside of the listed directories:"
+    for machine, names in found.items():
+        examples = ", ".join(map(repr, names[:_EXAMPLES]))
+        more = ", ..." if len(names) > _EXAMPLES else ""
+        yield f"  {machine}: {len(names)} file{pluralize(len(names))}: {examples}{more}"
+    yield "The new release does not see them, and is read-only, so such a write will fail."
+    # One file stands for each directory and suffix.
+    samples = {(Path(name).parent, Path(name).suffix): name for names in found.values() for name in names}
+    paths = [Path(project, name).resolve() for name in samples.values()][:_MAX_DIRECTORIES]
+    for advice in dict.fromkeys(read_only.advise(path, project.resolve()) for path in paths):
+        yield f"  {advice}"
+    yield (
+        "A deploy moves the files into a directory that you list. The others stay in their release, and then in "
+        f"{layout.STATE}/rescued. To go on without them, deploy in a terminal, without --noinput."
+    )
 
 
 def clean(cluster: Cluster, console: Console) -> None:
     """Remove unused releases, but keep the files that the site has written."""
-    surveys = cluster.each(lambda machine: Survey(machine.change_files("clean")), may_die=True)
-    for machine, survey in surveys.items():
-        for problem in survey.problems:
-            console.note(f"Warning: on {machine.name}: {problem}")
-    if any(survey.groups for survey in surveys.values()):
-        console.note("\n".join(_describe(cluster, surveys)))
-
-
-def _describe(cluster: Cluster, surveys: Mapping[Machine, Survey]) -> Iterator[str]:
-    yield "Warning: the site has written files that it no longer sees. They are kept until you remove them:"
-    named = cluster.deploy.directories
-    wanted = set()
-    for machine, survey in surveys.items():
-        for group in survey.groups:
-            count = group["count"]
-            # The site has chosen this name, so its control characters are escaped.
-            where = repr(group["where"])[1:-1]
-            examples = _examples(group["examples"], count)
-            yield f"  {machine.name}: {_files(count)} in {where} ({_KINDS[group['kind']]}): {examples}"
-            wanted.update(group["directories"])
-    missing = sorted(path for path in wanted.difference(named) if path.isprintable())
-    if missing:
-        yield "If the site needs them, add this to the machines' settings, and deploy again:"
-        yield f'  LITEFS_DEPLOY["DIRECTORIES"] = {json.dumps([*named, *missing], ensure_ascii=False)}'
-        if len(cluster.deploy.data_nodes) > 1:
-            yield "These directories are not replicated: each machine has only the files that were written on it."
-
-
-def _files(count: int) -> str:
-    return f"{count} file{pluralize(count)}"
-
-
-def _examples(names: Sequence[str], count: int) -> str:
-    listed = ", ".join(map(repr, names))
-    return f"{listed}, ..." if count > len(names) else listed
+    for machine, output in cluster.each(lambda machine: machine.change_files("clean"), may_die=True).items():
+        for line in output.split("\n"):
+            if line.startswith("problem="):
+                console.note(f"Warning: on {machine.name}: {line.removeprefix('problem=')}")

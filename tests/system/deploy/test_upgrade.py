@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -21,6 +22,16 @@ from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
 CADDY = "/var/lib/caddy/.local/share/caddy"
 EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
 IN_DATABASE = ', uploads="database"'
+WRITING_VIEW = """
+from django.conf import settings
+
+def write(request, name):
+    (settings.BASE_DIR / name).parent.mkdir(parents=True, exist_ok=True)
+    (settings.BASE_DIR / name).write_text(name)
+    return JsonResponse({})
+
+urlpatterns.append(path("write/<path:name>", write))
+"""
 
 pytestmark = runs_last_release
 
@@ -116,7 +127,6 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     """This site has its uploads in the database."""
     numbers = (1, 2, 3)
     deploy_last_release(project, *numbers, uploads="database")
-    old = current(machines)
     deleted_url = upload(machines, "deleted")
     delete_upload(project, "deleted")
     urls = {text: upload(machines, text) for text in ("first", "second")}
@@ -124,7 +134,7 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     before = download(project, "before")
     assert sorted(before[1].values()) == ["first", "second"]
     assert rows_of_uploads(project) == 3  # one marks the deleted name
-    as_site(machines, 2, "printf mine > note.txt")
+    as_site(machines, 2, "mkdir notes; printf mine > notes/a.txt")
 
     project.variables = {}
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
@@ -139,8 +149,10 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     assert "too old for this command" in project.deploy("restart", "web1", code=1)
 
     with visitors(machines, *numbers):
-        assert "0002_stars" in project.deploy(answers="n\n", code=1)
+        assert "web2: 1 file: 'notes/a.txt'" in project.deploy("--noinput", code=1)
+        assert "0002_stars" in project.deploy(answers="y\nn\n", code=1)
         assert page(machines, 1)["release"] == 1
+        project.append("litefs_settings.py", 'LITEFS_DEPLOY["DIRECTORIES"] = ["notes"]')
         with project.interrupted():
             machines.wait_for(1, "sleep 0.3; test -e /srv/litefs-site/unswitched")
         for number in numbers:
@@ -154,8 +166,7 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     assert rows_of_uploads(project) == 0
     assert upload(machines, "third") != deleted_url
     assert request(machines, 1, deleted_url)[0] == 404
-    assert f"web2: 1 file in /srv/litefs-site/releases/{old}/site " in output
-    assert machines.run(2, f"cat /srv/litefs-site/releases/{old}/site/note.txt") == "mine"
+    assert as_site(machines, 2, "cat notes/a.txt") == "mine"
     assert "its litefs_django is too old" in project.deploy("rollback", code=1)
 
     # At that moment, the shared directory did not exist.
@@ -167,6 +178,46 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     check_urls(machines, urls, *numbers)
     assert request(machines, 1, deleted_url)[0] == 404
     assert rows_of_uploads(project) == 0
+
+
+@pytest.mark.exhaustive
+def test_written_files_and_the_read_only_release(project: Project, machines: Machines) -> None:
+    project.append(URLS, WRITING_VIEW)
+    deploy_last_release(project, 1)
+    old = current(machines)
+    for name in ("invoices/2027/1.txt", "scans/1.txt", "note.txt"):
+        assert request(machines, 1, f"/write/{name}")[0] == 200
+
+    project.variables = {}
+    refusal = project.deploy("--noinput", code=1)
+    assert "web1: 3 files: 'invoices/2027/1.txt', 'note.txt', 'scans/1.txt'" in refusal
+    invoices, scans = re.findall(r"(?m)^\s+(LITEFS_DEPLOY.*)", refusal)
+    project.append("litefs_settings.py", invoices)
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["BUILD"] += ["install -m 600 manage.py built"]')
+    project.append("litefs_settings.py", """LITEFS_DEPLOY["WORKERS"] = ["sh -c 'touch worker; exec sleep 9999'"]""")
+    project.append("mysite/settings.py", '(BASE_DIR / "at_import").mkdir(exist_ok=True)')
+    assert project.deploy(answers="y\ny\ny\n").endswith("Healthy.\n")
+    assert as_site(machines, 1, "cmp built manage.py; cat invoices/2027/1.txt") == "invoices/2027/1.txt"
+
+    assert request(machines, 1, "/write/invoices/2028/2.txt")[0] == 200
+    assert request(machines, 1, "/write/scans/2.txt")[0] == 500
+    log = project.deploy("logs")
+    assert scans in log
+    assert "touch: cannot touch 'worker': Permission denied" in log
+    assert log.count("Cannot write") == 1
+    output = project.deploy("manage", "shell", "--command=open('manage.py', 'a')", code=1)
+    assert "Cannot write 'manage.py': the release is read-only." in output
+    output = project.deploy("manage", "dumpdata", "--output=/var/lib/litefs-site/dump.json", code=1)
+    assert "the other machines would lack it" in output
+    as_site(machines, 1, "mkdir -p ~/.cache; mktemp; touch ../static/a.css; ls __pycache__/manage.*.pyc")
+
+    project.append("litefs_settings.py", scans)
+    output = project.deploy("--noinput")
+    assert output.endswith("Healthy.\n")
+    assert request(machines, 1, "/write/scans/2.txt")[0] == 200
+    assert as_site(machines, 1, "cat scans/1.txt") == "scans/1.txt"
+    kept = f"{{/srv/litefs-site/releases,/var/lib/litefs-site/rescued}}/{old}/site/note.txt"
+    assert machines.run(1, f"bash -c 'cat {kept} 2> /dev/null || true'") == "note.txt"
 
 
 @pytest.mark.exhaustive

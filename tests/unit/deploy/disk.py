@@ -15,13 +15,15 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.rollout.written_files import Survey
+from litefs_django.deploy.on_machine.site_files.moving import digest
+from litefs_django.deploy.on_machine.site_files.places import files_in
 from tests.support.machine import wait_until
 
 _PYTHON = shutil.which("/usr/bin/python3") or sys.executable  # the one that machine.sh uses
 _STUBS = """
 locked() { "${@:2}"; }
 setpriv() { "$PYTHON" "${@:5}"; }
+as_site() { "$@"; }
 install() { local words=("${@/#litefs-site/$(id -g)}"); command install "${words[@]}"; }
 chgrp() { :; }; chown() { :; }; sync() { :; }
 node_name() { echo web1; }
@@ -75,15 +77,31 @@ class Disk(Machine):
         self.change_files("install_release", id, "v", data=archive.getvalue())
         return self.root / "releases" / id / "site"
 
-    def make_old(self, id: str) -> None:
-        """Make a release look as if machine format 3 had installed it some time ago."""
-        release, clock = self.root / "releases" / id, self.root / "clock"
-        (release / "files.json").unlink()
-        ended = (release / "installed").stat().st_mtime_ns
-        wait_until(lambda: clock.write_text("tick") and clock.stat().st_ctime_ns > ended, "the clock has advanced")
+    def install_old(
+        self, id: str, files: Mapping[str, str] = {}, build: str = "", *, format: int = 13, **fields: object
+    ) -> Path:
+        """Install a writable release, as an earlier machine format has."""
+        site = self.install(id, files, build, **fields)
+        release = site.parent
+        (release / "read_only").unlink()
+        if format > 3:
+            found = [*files_in(release, "site"), *files_in(release, "static")]
+            (release / "files.json").write_text(json.dumps({name: digest(path) for name, path in found}))
+        self.pass_time()
+        return site
 
-    def switch(self, current: str, previous: str = "none") -> Survey:
+    def pass_time(self) -> None:
+        """Return when the next file will be newer than all others."""
+        clock = self.root / "clock"
+        clock.write_text("tick")
+        since = clock.stat().st_ctime_ns
+        wait_until(lambda: clock.write_text("tick") and clock.stat().st_ctime_ns > since, "the clock has advanced")
+
+    def written(self, id: str) -> list[str]:
+        return list(json.loads(self.change_files("written_files", id)))
+
+    def switch(self, current: str, previous: str = "none") -> str:
         for name, id in {"current": current, "previous": previous}.items():
             (self.root / name).unlink(missing_ok=True)
             (self.root / name).symlink_to(f"releases/{id}")
-        return Survey(self.change_files("clean"))
+        return self.change_files("clean")

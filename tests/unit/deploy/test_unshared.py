@@ -12,17 +12,9 @@ import pytest
 
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health
-from litefs_django.deploy.on_machine.site_files.unshared import (
-    Unshared,
-    adding_line,
-    find_in_release,
-    find_unshared,
-    find_unshared_static,
-)
+from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_in_release, find_unshared_static
 from tests.support.machine import wait_until
 from tests.unit.deploy.disk import Disk, read, write
-
-INSTALLED = {"manage.py": "", "shop/views.py": "", "data/seed.json": ""}
 
 
 def after_installing(directory: Path) -> int:
@@ -34,34 +26,13 @@ def after_installing(directory: Path) -> int:
     return since
 
 
-@pytest.mark.parametrize(
-    ("name", "directory", "fix"),
-    [
-        ("charts/2027/a.png", "charts", '"SHARED_DIRECTORIES", []).extend(["charts"])'),
-        ("data/seed.json", "data", '"SHARED_DIRECTORIES", []).extend(["data"])'),
-        ("logs/site.log", "logs", '"DIRECTORIES", []).extend(["logs"])'),
-        ("queue/jobs.sqlite3", "queue", "SQLite files cannot be shared."),
-        ("shop/report.pdf", "shop", "to a separate directory"),
-    ],
-)
-def test_the_fix_fits_the_file(tmp_path: Path, name: str, directory: str, fix: str) -> None:
-    project = write(tmp_path / "site", INSTALLED)
-    since = after_installing(project)
-    write(project, {"shop/__pycache__/views.pyc": ""})
-    assert find_unshared(project, project, since) == []
-    write(project, {name: "new"})
-    (found,) = find_unshared(project, project, since)
-    assert found.directory == directory
-    assert fix in found.describe("litefs_settings.py")
-
-
 def test_a_copied_disk_has_no_written_files(tmp_path: Path) -> None:
-    release = write(tmp_path / "release", {"files.json": "", "site/manage.py": "", "static/a.css": ""})
+    release = write(tmp_path / "release", {"installed": "", "site/manage.py": "", "static/a.css": ""})
     for path in release.rglob("*"):
         os.utime(path, (1000, 1000))  # as rsync or tar leave them, with a new ctime
-    assert find_in_release(release, release / "site") == []
+    assert find_in_release(release) == []
     write(release, {"static/charts/a.png": ""})
-    assert [found.directory for found in find_in_release(release, release / "site")] == ["STATIC_ROOT/charts"]
+    assert [found.directory for found in find_in_release(release)] == ["STATIC_ROOT/charts"]
 
 
 @pytest.mark.parametrize(("digests", "is_flaw"), [(["a", "a"], False), (["a", "b"], True), (["a", None], True)])
@@ -89,20 +60,10 @@ def test_sharing_keeps_the_static_files_of_the_running_release(tmp_path: Path) -
     assert read(link) == {"old.css": "old", "new.css": "new"}
 
 
-def test_the_fix_fits_all_files_of_the_directory(tmp_path: Path) -> None:
-    project = write(tmp_path / "site", INSTALLED)
-    since = after_installing(project)
-    names = ["cache/0a/a.val", "cache/cache.db", "var/a.log", "var/bills/a.pdf", "logs/a.log.2027-01-04_03"]
-    write(project, dict.fromkeys(names, ""))
-    fixes = {each.directory: each.fix("")[1] for each in find_unshared(project, project, since)}
-    lines = {"var": [adding_line("SHARED_DIRECTORIES", ["var"])], "logs": [adding_line("DIRECTORIES", ["logs"])]}
-    assert fixes == {"cache": [], **lines}
-
-
 def test_no_line_that_the_settings_would_refuse(tmp_path: Path) -> None:
     static = write(tmp_path / "static", {"admin/a.css": ""})
     since = after_installing(static)
     write(static, {".webassets-cache/a": "", "my charts/a.png": ""})
-    assert [(each.directory, each.fix("")[1]) for each in find_unshared_static(static, since)] == [
-        ("STATIC_ROOT/my charts", [])
+    assert [(each.directory, each.is_own) for each in find_unshared_static(static, since)] == [
+        ("STATIC_ROOT/my charts", False)
     ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sqlite3
 import tarfile
 from contextlib import closing
@@ -41,24 +42,29 @@ class Disks(Cluster):
     def wait_until_healthy(self, *arguments: object, **options: object) -> None:
         pass
 
-    def clean(self) -> str:
-        written_files.clean(self, self.console)
-        return self.output.getvalue()
-
 
 @pytest.mark.slow
-def test_files_that_the_site_no_longer_sees(tmp_path: Path) -> None:
+def test_the_question_about_written_files(tmp_path: Path) -> None:
     one, two = (Disk(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2))
-    site = write(one.install("old"), {"invoices/2026/1": "", "invoices/\udcff": ""})
+    write(one.install_old("old"), {"invoices/2026/1": "", "invoices/\udcff": "", "logs/a.log": ""})
     write(two.state, {"rescued/x/site/invoices/2": ""})
-    for disk in (one, two):
-        disk.install("new")
-        disk.switch("new", "old")
+    project = write(tmp_path / "checkout", {"manage.py": "", "litefs_settings.py": ""})
+    cluster = Disks(one, two)
 
-    output = Disks(one, two).clean()
-    assert f"web1: 2 files in {site}/invoices " in output
-    assert f"web2: 1 file in {two.state}/rescued/x/site/invoices " in output
-    assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["data/", "invoices"]' in output
+    def check(id: str, **fields: object) -> None:
+        for disk in (one, two):
+            disk.facts = Mock(is_too_old=True)
+            disk.install(id, **fields)
+        written_files.check_hidden(cluster, cluster.console, Mock(id=id), project)
+
+    with pytest.raises(DeployError) as refusal:
+        check("new")
+    assert "web1: 3 files: 'invoices/2026/1', 'invoices/\\udcff', 'logs/a.log'\n  web2: 1 file: " in str(refusal.value)
+    pasted: dict[str, list[str]] = {}
+    for line in re.findall(r" +(LITEFS_DEPLOY.*)", str(refusal.value)):
+        exec(line, {"LITEFS_DEPLOY": pasted})
+    assert pasted == {"SHARED_DIRECTORIES": ["invoices"], "DIRECTORIES": ["logs"]}
+    check("listed", directories=["logs"], shared={"invoices": "invoices"})
 
 
 def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """The commands that machine.sh calls. A command prints its result as JSON, if it has one.
 
-site-files.pyz SITE_DIRECTORY STATE_DIRECTORY COMMAND [ARGUMENT]
+site-files.pyz SITE_DIRECTORY STATE_DIRECTORY COMMAND [RELEASE OR PATH [PROJECT]]
 """
 
 from __future__ import annotations
@@ -11,66 +11,53 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
-from litefs_django.deploy.on_machine.site_files.directories import link, link_shared, receive
-from litefs_django.deploy.on_machine.site_files.file_lists import derive_list
-from litefs_django.deploy.on_machine.site_files.moving import digest
-from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, Places, files_in, store
-from litefs_django.deploy.on_machine.site_files.unshared import find_in_release, own_directories
-
-_EXAMPLES = 3  # files that a survey names for each group
+from litefs_django.deploy.on_machine.site_files.directories import link, link_shared, receive, take_over
+from litefs_django.deploy.on_machine.site_files.moving import walk
+from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, Places, store
+from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
 
 
 def rescue(places: Places, release: InstalledRelease) -> None:
     """Give each file of the site a second place, so that the release can be removed."""
-    if release.may_have_run:
-        for name, path in release.written():
-            store(path, places.rescued / release.path.name, name)
+    for name, path in release.written():
+        store(path, places.rescued / release.path.name, name)
 
 
-def survey(places: Places, project: Path) -> dict[str, Any]:
-    """Describe the files that the current release does not see. `project` is its directory of manage.py."""
-    current = places.current
-    linked = [path.readlink() for name, path in current.files() if current.is_kept_link(name, path)]
-    sources = [
-        *(("release", release.written()) for release in places.other_releases()),
-        ("rescued", places.rescued_files()),
-        ("kept", places.kept_files(skipped=linked)),
-        ("conflict", files_in(places.conflicts)),
-    ]
-    groups = []
-    for kind, files in sources:
-        unseen = {path: name for name, path in files}
-        if unseen:
-            groups.append({"kind": kind, **_describe(unseen, current, project)})
-    return {"groups": groups}
+def written(places: Places, release: InstalledRelease, project: str) -> list[str]:
+    """Return the written files that `release` would not see, relative to its directory of manage.py, `project`."""
+    names = {name for name, _ in places.current.written("site")}
+    names.update(name for _, name, _ in places.left_behind(release))
+    listed = [Path("site", directory) for directory in release.manifest.listed]
+    unseen = (name for name in names if not any(map(Path(name).is_relative_to, listed)))
+    return sorted(os.path.relpath(release.path / name, project) for name in unseen)
 
 
-def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) -> dict[str, Any]:
-    """Summarize these files, given their names by path. Suggest the entries of DIRECTORIES that would keep them."""
-    where = os.path.commonpath([path.parent for path in files])
-    names = [name for name in files.values() if name.startswith("site/")]
-    directories = own_directories(current.installed, names)
-    return {
-        "where": where,
-        "count": len(files),
-        "examples": [str(path.relative_to(where)) for path in sorted(files)[:_EXAMPLES]],
-        "directories": sorted(os.path.relpath(current.path / directory, project) for directory in directories),
+def warn(places: Places) -> None:
+    """Print a line for `clean` in machine.sh about each place with files that the site does not see."""
+    listed = [places.kept / directory for directory in places.current.manifest.listed]
+    reasons = {
+        places.rescued: "The site has written it into a release that is removed",
+        places.conflicts: "A different file has its name",
+        places.kept: "Its directory is no longer listed",
     }
+    for directory, reason in reasons.items():
+        if path := next(walk(directory, listed), None):
+            problem = f"{directory} has files that the site does not see, such as {str(path.relative_to(directory))!r}."
+            sys.stdout.write(f"problem={problem} {reason}. They stay until you remove them.\n")
 
 
-def main(site: str, state: str, command: str, argument: str = "") -> None:
+def main(site: str, state: str, command: str, argument: str = "", project: str = "") -> None:
     places = Places(Path(site), Path(state))
     commands: dict[str, Callable[[], object]] = {
         "link": lambda: link(places, places.release(argument), places.release(argument).manifest.directories),
         "link_shared": lambda: link_shared(places, places.release(argument)),
-        "list": lambda: {name: digest(path) for name, path in places.release(argument).files()},
-        "derive_list": lambda: derive_list(places.release(argument)),
-        "rescue": lambda: rescue(places, places.release(argument)),
-        "survey": lambda: survey(places, Path(argument)),
-        "unshared": lambda: [asdict(files) for files in find_in_release(places.current.path, Path.cwd())],
         "receive": lambda: receive(places, Path(argument).resolve()),
+        "rescue": lambda: rescue(places, places.release(argument)),
+        "take_over": lambda: take_over(places, places.release(argument)),
+        "unshared": lambda: [asdict(files) for files in find_in_release(places.current.path)],
+        "warn": lambda: warn(places),
+        "written": lambda: written(places, places.release(argument), project),
     }
     try:
         result = commands[command]()

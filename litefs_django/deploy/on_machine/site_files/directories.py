@@ -1,14 +1,12 @@
-"""Makes directories outlive releases: moves their files to a *kept* directory, and links each release to that.
+"""Makes the listed directories outlive releases: their files are in a *kept* directory, to which each release links.
 
-The site keeps running and writing meanwhile. So a file gets its new place before it loses the old one, and each step
-can run again (DESIGN.md, "Rules").
+A file gets its new place before it loses the old one, so each step can run again.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -18,27 +16,25 @@ from litefs_django.deploy.on_machine.site_files.moving import (
     differ,
     exchange,
     is_plain,
-    is_same_file,
-    open_files,
     place,
     real_directory,
-    remove_empty_directories,
 )
-from litefs_django.deploy.on_machine.site_files.places import ASIDE, InstalledRelease, Places, files_in, store
+from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, Places, files_in, store
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
 
 
 def link(places: Places, release: InstalledRelease, directories: Iterable[str]) -> None:
-    """Replace these directories by links, in all releases. Of several files with one name, the first merged wins."""
+    """Replace these directories of a new release by links. Of several files with one name, the first one stays."""
     for directory in directories:
-        _create(places.kept / directory, places.current.site / directory)
-        for installed in (places.current, *places.other_releases()):
-            if installed.may_have_run:
-                _merge(places, installed, directory)
-        for rescued in places.rescued_releases():
-            _merge_rescued(places, rescued, directory)
-        if not release.may_have_run:
-            _merge(places, release, directory)
+        kept = places.kept / directory
+        _create(kept, None if places.current.is_read_only else places.current.site / directory)
+        _move_in(places, directory, places.left_behind(release, f"site/{directory}"))
+        own = release.site / directory
+        _copy_directories(own, kept.resolve())
+        for relative_name, path in files_in(own):
+            if not release.is_kept_link(path):
+                place(path, kept.resolve() / relative_name)
+        _replace_by_link(own, kept)
 
 
 def link_shared(places: Places, release: InstalledRelease) -> None:
@@ -57,29 +53,61 @@ def link_shared(places: Places, release: InstalledRelease) -> None:
                         f"BUILD has created {name}/{relative}, but a deploy replaces no file in a shared directory. "
                         f'Remove {name!r} from LITEFS_DEPLOY["SHARED_DIRECTORIES"], or let BUILD write elsewhere.'
                     )
-            if is_plain(own):
-                shutil.rmtree(own, ignore_errors=True)
-                own.parent.mkdir(parents=True, exist_ok=True)
-                own.symlink_to(kept)
+            _replace_by_link(own, kept)
 
 
-def _merge_rescued(places: Places, rescued: Path, directory: str) -> None:
-    """Move the files that a removed release had in this directory to the kept one."""
+def take_over(places: Places, release: InstalledRelease) -> None:
+    """Move those listed directories of the current release that `link` could not swap. The site must be stopped."""
+    current = places.current
+    if not current.may_have_run or current.is_read_only:
+        return
+    for directory in release.manifest.listed:
+        own = current.site / directory
+        files = [(f"{directory}/{name}", path) for name, path in files_in(own) if not current.is_kept_link(path)]
+        _copy_directories(own, (places.kept / directory).resolve())
+        _place_in_front(places, files, "before-upgrade", since=release.arrival)
+        _replace_by_link(own, places.kept / directory)
+        # An interrupted deploy of an earlier version may have set further files aside.
+        _move_in(places, directory, ((current.path.name, *file) for file in current.written(f"site/{directory}")))
+
+
+def receive(places: Places, source: Path) -> None:
+    """Add the files of --copy-data."""
+    _copy_directories(source, places.kept)
+    _place_in_front(places, list(files_in(source)), "before-copy-data", since=places.first_arrival())
+
+
+def _move_in(places: Places, directory: str, files: Iterable[tuple[str, str, Path]]) -> None:
+    """Move files into a kept directory, given their release, name and path. They replace none."""
     kept = (places.kept / directory).resolve()
-    for name, path in files_in(rescued, f"site/{directory}"):
-        relative = path.relative_to(rescued / "site" / directory)
-        _place_or_store(path, kept / relative, places.conflicts / rescued.name, name)
+    for id, name, path in files:
+        is_placed = place(path, kept / Path(name).relative_to("site", directory))
+        if not is_placed:
+            store(path, places.conflicts / id, name)
+        path.parent.chmod(0o700)
         path.unlink()
 
 
-def _place_or_store(path: Path, target: Path, conflicts: Path, name: str) -> None:
-    """Give a file a second place: `target`, or `name` in `conflicts` if another file is in the way."""
-    is_placed = place(path, target)
-    if not is_placed:
-        store(path, conflicts, name)
+def _place_in_front(places: Places, files: list[tuple[str, Path]], label: str, *, since: int) -> None:
+    """Put the files into the kept directories, and move others out of their way.
+
+    One that was changed after `since` is from BUILD or the trial, and not worth a warning.
+    """
+    targets = {name: real_directory(places.kept, Path(name).parent) / path.name for name, path in files}
+    for name, path in files:
+        if is_plain(targets[name].parent) and differ(path, targets[name]):
+            for suffix in (*SQLITE_SUFFIXES, ""):  # a journal goes before its database
+                other = Path(f"{targets[name]}{suffix}")
+                if other.is_file():
+                    aside = places.built if other.stat().st_mtime_ns >= since else places.conflicts
+                    store(other, aside / label, f"site/{name}{suffix}")
+                    other.unlink()
+    for name, path in files:
+        if not place(path, targets[name]):
+            store(path, places.conflicts / label, f"site/{name}")
 
 
-def _create(kept: Path, in_use: Path) -> None:
+def _create(kept: Path, in_use: Path | None) -> None:
     """Create a kept directory. If possible, swap the running site's directory for a link, which it cannot notice."""
     kept.parent.mkdir(parents=True, exist_ok=True)
     if not os.path.lexists(kept):
@@ -88,7 +116,7 @@ def _create(kept: Path, in_use: Path) -> None:
     is_new = kept.is_symlink() and kept.readlink() == kept
     if not is_new:
         return
-    if is_plain(in_use) and in_use.is_dir():
+    if in_use and is_plain(in_use) and in_use.is_dir():
         is_exchanged = exchange(in_use, kept)
         if is_exchanged:
             return
@@ -96,82 +124,26 @@ def _create(kept: Path, in_use: Path) -> None:
     kept.mkdir()
 
 
-def _merge(places: Places, release: InstalledRelease, directory: str) -> None:
-    """Move the files of a release's directory to the kept one, and leave a link."""
-    own = release.site / directory
-    kept = places.kept / directory
-    # The owner may have moved the kept directory to another disk.
-    target = kept.resolve()
-    if is_plain(own) and own.is_dir():
-        _copy_directories(own, target)
-        for name, path in files_in(own):
-            # The site is running, and may delete the file at any time.
-            with suppress(FileNotFoundError):
-                if not release.is_kept_link(f"site/{directory}/{name}", path):
-                    place(path, target / name)
-        # Swap the directory for a link. `_drain` then takes what the site has written since the loop above.
-        aside = Path(tempfile.mkdtemp(prefix=ASIDE, dir=release.site), directory)
-        aside.parent.mkdir(parents=True, exist_ok=True)
-        aside.symlink_to(kept)
-        is_exchanged = exchange(own, aside)
-        if not is_exchanged:
-            aside.unlink()
-            own.rename(aside)
-    if is_plain(own):
-        # In this release, a file may have the name of the directory, or of a parent.
-        with suppress(FileExistsError, NotADirectoryError):
-            own.parent.mkdir(parents=True, exist_ok=True)
-            own.symlink_to(kept)
-    # This includes what an interrupted deploy has set aside.
-    for aside in list(release.site.glob(f"{ASIDE}*")):
-        _drain(places, release, aside, directory)
-
-
-def _drain(places: Places, release: InstalledRelease, aside: Path, directory: str) -> None:
-    """Empty a directory that a link has replaced. The site may have written there until then."""
-    in_use = open_files()
-    kept = (places.kept / directory).resolve()
-    for relative, path in files_in(aside / directory):
-        name = f"site/{directory}/{relative}"
-        target = kept / relative
-        if str(path) in in_use:
-            is_placed = place(path, target)
-            # An open file stays unless it has got a hard link. A copy would lack later writes.
-            if not is_placed or not is_same_file(path, target):
-                continue
-        if release.is_written(name, path):
-            _place_or_store(path, target, places.conflicts / release.path.name, name)
-        path.parent.chmod(0o700)
-        path.unlink()
-    remove_empty_directories(aside)
+def _replace_by_link(own: Path, kept: Path) -> None:
+    if not is_plain(own):  # it leads into a kept directory already
+        return
+    for directory, _, _ in os.walk(own):
+        os.chmod(directory, 0o700)
+    if own.is_dir():
+        shutil.rmtree(own)
+    # In this release, a file may have the name of the directory, or of a parent.
+    with suppress(FileExistsError, NotADirectoryError):
+        own.parent.mkdir(parents=True, exist_ok=True)
+        own.symlink_to(kept)
 
 
 def _copy_directories(source: Path, target: Path) -> None:
     """Create the directories of `source` in `target`, wherever their names are free."""
+    if not is_plain(source):
+        return
     for directory, _, _ in os.walk(source):
         relative = Path(directory).relative_to(source)
         parent = real_directory(target, relative.parent)
         if is_plain(parent):
             with suppress(FileExistsError, NotADirectoryError):
                 (parent / relative.name).mkdir()
-
-
-def receive(places: Places, source: Path) -> None:
-    """Add the files of --copy-data. They displace those that BUILD or the trial have created."""
-    _copy_directories(source, places.kept)
-    for name, path in files_in(source):
-        target = real_directory(places.kept, Path(name).parent) / path.name
-        if is_plain(target.parent) and differ(path, target):
-            _displace(places, target, name)
-        _place_or_store(path, target, places.conflicts / "copy-data", f"site/{name}")
-
-
-def _displace(places: Places, target: Path, name: str) -> None:
-    """Move a kept file out of the way. If it is a database, its journals go first."""
-    for suffix in (*SQLITE_SUFFIXES, ""):
-        path = Path(f"{target}{suffix}")
-        if os.path.isfile(path):
-            # The site has not served yet, so only a file of an earlier site is worth a report.
-            aside = places.built if places.is_newer_than_a_release(path) else places.conflicts
-            store(path, aside / "before-copy-data", f"site/{name}{suffix}")
-            path.unlink()

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import ctypes
-import glob
 import hashlib
 import os
 import re
 import shutil
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
 
@@ -39,10 +36,6 @@ def walk(directory: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
             yield Path(entry)
 
 
-def stream_digest(file: Any) -> str:
-    return hashlib.file_digest(file, "sha256").hexdigest()
-
-
 def digest(path: Path) -> str:
     """Return a hash of a file, the target of a link, or "" for anything else."""
     if path.is_symlink():
@@ -50,17 +43,13 @@ def digest(path: Path) -> str:
     if not path.is_file():
         return ""
     with path.open("rb") as file:
-        return stream_digest(file)
-
-
-def is_same_file(first: Path, second: Path) -> bool:
-    return os.path.samestat(first.lstat(), second.lstat())
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def differ(first: Path, second: Path) -> bool:
     """Return True if both exist, with different contents."""
     both_exist = os.path.lexists(first) and os.path.lexists(second)
-    return both_exist and not is_same_file(first, second) and digest(first) != digest(second)
+    return both_exist and not os.path.samestat(first.lstat(), second.lstat()) and digest(first) != digest(second)
 
 
 def place(source: Path, target: Path) -> bool:
@@ -148,20 +137,3 @@ def exchange(first: Path, second: Path) -> bool:
     libc = ctypes.CDLL(None)
     result: int = libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE)
     return result == 0
-
-
-def open_files() -> set[str]:
-    """Return the paths that this user's processes have open."""
-    found = set()
-    for link in glob.glob("/proc/[0-9]*/fd/*"):
-        # The process may have closed the file since.
-        with suppress(OSError):
-            found.add(os.readlink(link))
-    return found
-
-
-def remove_empty_directories(top: Path) -> None:
-    for directory, _, _ in os.walk(top, topdown=False):
-        # This fails for each directory that is not empty.
-        with suppress(OSError):
-            os.rmdir(directory)
