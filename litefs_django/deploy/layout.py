@@ -14,6 +14,7 @@ RESULT = "litefs_deploy result: "  # begins the line with the result of a task; 
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
 REHEARSAL = "LITEFS_REHEARSAL"  # set for the site's code in the checks and the rehearsal
+READ_ONLY = "read_only"  # a file in a release whose directory "site" belongs to root
 MACHINE_FORMAT = 14  # the version of the files on a machine (DESIGN.md)
 OLDEST_MACHINE_FORMAT = 14  # whose nodes can run beside those of this version
 HOST_SUFFIX = ".litefs.internal"

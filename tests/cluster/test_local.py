@@ -191,7 +191,43 @@ def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
     with local.serving():
         local.get("web2", "/build")
         assert [local.get(node, "/static/CACHE/css/a.css") for node in local.urls] == ["built"] * 3
-    assert "E136" not in local.log
+    assert "that the other nodes lack" not in local.log
+
+
+@pytest.mark.exhaustive
+def test_the_project_is_read_only(local: Local) -> None:
+    urls = """
+        import subprocess
+        from django.conf import settings
+        from django.http import HttpResponse
+
+        def write(request, name):
+            path = settings.BASE_DIR / name
+            try:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text("new")
+            except PermissionError:
+                return HttpResponse("refused")
+            return HttpResponse("saved")
+
+        def touch(request, name):
+            return HttpResponse("refused" if subprocess.call(["touch", name]) else "saved")
+
+        urlpatterns += [path("write/<path:name>", write), path("touch/<path:name>", touch)]
+    """
+    local.checkout.add({"shop/urls.py": urls})
+    paths = ["/write/charts/2027/a.png", "/write/logs/a.log", "/touch/charts/b.png", "/touch/logs/b.log"]
+    with local.serving():
+        assert {local.get("web2", path) for path in (*paths, "/write/manage.py", "/touch/new")} == {"refused"}
+        assert "the release is read-only" in local.run("manage", "shell", "-c", "open('a.txt', 'w')")
+    local.checkout.add({"shop/settings.py": "\n".join(re.findall(r"\s\s+(LITEFS_DEPLOY.*)", local.log))})
+    with local.serving():
+        assert [local.get("web2", path) for path in paths] == ["saved"] * 4
+        local.run("kill", "web2")
+        local.run("start", "web2")
+        assert [local.get("web2", path) for path in paths] == ["saved"] * 4
+    assert "The nodes share: MEDIA_ROOT, charts." in local.output
+    assert "Cannot write" not in local.log
 
 
 WITH_FILES = {

@@ -430,13 +430,16 @@ install_litefs() {
 
 # install_release ID VENV [PACKAGE...] < ARCHIVE
 install_release() {
-    local release=$SITE/releases/$1 venv files
+    local release=$SITE/releases/$1 venv
     [[ " ${*:3} " != *" caddy "* ]] || install_first_caddy < /dev/null
     (($# == 2)) || install_packages "${@:3}" < /dev/null
     venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
     install_time_zones
     if [ -e "$release/installed" ] && ! has_python "$release/venv"; then
+        # A package of the project is built in its directory.
+        [ ! -e "$release/read_only" ] || chown -R litefs-site "$release/site"
         install_venv "$release" "$venv"
+        [ ! -e "$release/read_only" ] || make_read_only "$release"
         ln -sfn "$venv" "$release/venv"
         [ "$1" != "$(link_name "$RUN/started")" ] || rm "$RUN/started" # so that the deploy restarts the node
         return
@@ -459,14 +462,21 @@ install_release() {
     copy_linked_static "$release/static"
     # Only after BUILD, because collectstatic would publish the uploads if MEDIA_ROOT is among the static files.
     link_shared "$1"
-    # Python does not sync a .pyc file that it writes later, and fails to import a truncated one.
+    # The site cannot write bytecode later.
     "$release/run" python -I -m compileall -qq "$release/site" &> /dev/null < /dev/null || true
-    files=$(site_files list "$1")
-    write "$release/files.json" -m 640 -g litefs-site <<< "$files"
+    # A witness serves nobody, and has no BUILD, in which the settings could create their files.
+    [ ! -e "$release/$(node_name)/Caddyfile" ] || make_read_only "$release"
     sync --file-system "$release"
     rm -f "$release/unused"
     touch "$release/installed"
     sync "$release"
+}
+
+# make_read_only RELEASE. The files keep their owner's right to write, because Python's copies of them inherit that.
+make_read_only() {
+    as_site find "$1/site" ! -type l \( -perm /022 -o ! -perm -040 \) -exec chmod g+rX,go-w {} +
+    chown -R root:litefs-site "$1/site"
+    touch "$1/read_only"
 }
 
 # install_venv RELEASE VENV
@@ -1013,18 +1023,6 @@ end_hold() { rm -f "$DEPLOY"/hold-*; }
 # install_site_files < ZIP FILE
 install_site_files() { write "$DEPLOY/site-files.pyz"; }
 
-# Gives each release of machine format 3 its list of files. The site can read all content of the archive anyway.
-add_file_lists() {
-    local release files
-    for release in "$SITE"/releases/*; do
-        [[ -e $release/archive.tar.gz && ! -e $release/files.json && ! -e $release/unused ]] || continue
-        chgrp litefs-site "$release/archive.tar.gz"
-        chmod 640 "$release/archive.tar.gz"
-        files=$(site_files derive_list "${release##*/}")
-        write "$release/files.json" -m 640 -g litefs-site <<< "$files"
-    done
-}
-
 site_files() {
     setpriv --reuid=litefs-site --regid=litefs-site --init-groups \
         /usr/bin/python3 -IS "$DEPLOY/site-files.pyz" "$SITE" "$STATE" "$@"
@@ -1034,7 +1032,8 @@ link_shared() { ! grep -qsF '"shared": {"' "$SITE/releases/$1/release.json" || s
 link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.json" || site_files link "$1"; }
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
 or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
-print_survey() { local found; found=$(site_files survey "$("$SITE/current/run" pwd)") && echo "survey=$found"; }
+# written_files ID: prints those that this release would not see.
+written_files() { site_files written "$1" "$(run "$1" pwd)"; }
 # This needs no lock, so the program comes from the release.
 unshared_files() {
     "$SITE/current/run" python -m litefs_django.deploy.on_machine.site_files "$SITE" "$STATE" unshared 2> /dev/null || true
@@ -1050,7 +1049,6 @@ remove_release() {
 clean() {
     local path used
     rm -f "$SITE/next"
-    or_warn 'Some files have not arrived in "DIRECTORIES".' link_directories "$(link_name "$SITE/current")"
     used=" $(link_name "$SITE/current") $(link_name "$SITE/previous") $(link_name "$RUN/started") "
     for path in "$SITE"/releases/*; do
         # A server that is still stopping, or a long command, works in its release's directory.
@@ -1068,7 +1066,7 @@ clean() {
         or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections
     fi
     sync_disks
-    or_warn "The files of earlier releases were not listed." print_survey
+    or_warn "The files of earlier releases were not listed." site_files warn
 }
 
 # send_copies ID: prints a tar of what the task copy_all has made, and of DIRECTORIES.

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.conf import global_settings
 
-from litefs_django.deploy import node_settings
+from litefs_django.deploy import node_settings, read_only
 from litefs_django.deploy.isolation import guard, services
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.local.disks import Disk
@@ -29,6 +29,7 @@ def _load() -> dict[str, Any]:
     """Load the site's settings in isolation, and let their paths lead to this node's copy of the files."""
     # This comes first, because the settings may create a storage, which keeps its location.
     _disk.redirect_storages()
+    read_only.protect_copy(_disk.root, _isolation.also_writable)
     site: dict[str, Any] = _disk.with_own_paths(guard.load_settings(_isolation, _local.module, may_mount=True))
     return site | services.replaced_settings(_isolation, site)
 

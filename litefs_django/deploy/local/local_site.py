@@ -220,6 +220,13 @@ class LocalSite:
                 places.append(path)
         return places
 
+    @property
+    def writable(self) -> list[Path]:
+        """The directories whose copies the nodes can change. The rest of the project is read-only, as a release is."""
+        kept = [(self.directory / name).resolve() for name in self.deploy.directories]
+        own_uploads = [self.uploads] if self.uploads and self.place_of_uploads == "disk" else []
+        return [*kept, *self.shared.values(), *own_uploads, *self.places[1:]]
+
     @cached_property
     def disks(self) -> dict[str, Disk]:
         """The files of each node, by its name."""

@@ -44,7 +44,8 @@ def create_nodes(site: LocalSite, ports: Mapping[str, int], binary: Path) -> dic
     nodes = {}
     for name, of_node in node_variables(site.workspace, ports).items():
         disk = site.disks[name]
-        isolation = Isolation(disk.directory, has_services=True, has_own_tmp=True)
+        writable = [disk.copy_of(path) for path in site.writable]
+        isolation = Isolation(disk.directory, writable, has_services=True, has_own_tmp=True, copy=disk.root)
         nodes[name] = Node(
             name,
             ports[name],

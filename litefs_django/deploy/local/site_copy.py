@@ -60,6 +60,7 @@ def _copy(site: LocalSite) -> list[Path]:
         left_out += [Path(f"{path}{suffix}") for suffix in ("", *SQLITE_SUFFIXES)]
     linked = fill(targets, without=left_out, writable=site.data_directories)
     for disk in targets:
+        disk.create(site.writable)
         disk.link_static(site.directory, site.deploy.shared_directories)
     _collect_static(site)
     return linked

@@ -1,6 +1,6 @@
 """Converts what a machine of an earlier machine format reports (DESIGN.md, "Format").
 
-The upgrade then stores its own intent. on_machine/site_files/file_lists.py converts the releases' directories.
+The upgrade then stores its own intent.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ def _visit(side: PublicSide, release: Release, patience: float, *, may_be_closed
 
 
 def _check_unshared(cluster: Cluster) -> Findings:
-    """Find the files that the site has written outside the shared directories.
+    """Find the files that the site has written below STATIC_ROOT.
 
     A static file that only some machines have is a flaw: the others answer its URL with a 404.
     """
@@ -92,7 +92,7 @@ def _check_unshared(cluster: Cluster) -> Findings:
         lists = [json.loads(text) for text in answers.values() if text]
         for unshared in read_unshared(lists):
             text = unshared.describe(layout.SETTINGS_FILE)
-            if unshared.is_static and not all(asdict(unshared) in entries for entries in lists):
+            if not all(asdict(unshared) in entries for entries in lists):
                 found.flaws[unshared.directory] = text
             else:
                 found.warnings.append(text)
@@ -100,9 +100,9 @@ def _check_unshared(cluster: Cluster) -> Findings:
 
 
 def read_unshared(lists: Iterable[Iterable[Mapping[str, Any]]]) -> list[Unshared]:
-    """Return the first few directories in the machines' lists, static ones first."""
+    """Return the first few directories in the machines' lists."""
     found = {entry["directory"]: from_json(Unshared, entry) for entry in chain.from_iterable(lists)}
-    return sorted(found.values(), key=lambda unshared: not unshared.is_static)[:_MAX_LINES]
+    return list(found.values())[:_MAX_LINES]
 
 
 def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:

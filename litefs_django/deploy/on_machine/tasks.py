@@ -70,7 +70,7 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
         "is_migrated": has_all_migrations,
         "has_later_migrations": has_later_migrations,
         "flaws": flaws,
-        "unshared": [asdict(files) for files in find_in_release(Path(release), Path.cwd())],
+        "unshared": [asdict(files) for files in find_in_release(Path(release))],
     }
 
 

@@ -12,7 +12,7 @@ from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import installing, rebuilding, upgrading
+from litefs_django.deploy.rollout import installing, rebuilding, upgrading, written_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -63,11 +63,11 @@ class Rollout:
         self._check_data_is_settled()
         if self.is_new_site and not self._current:
             rebuilding.mark_as_new_site(cluster)
-        upgrading.convert_releases(cluster)
         installing.install(cluster, console, release, self.archive)
+        written_files.check_hidden(cluster, console, release, self.site.project)
 
         must_stop_all = upgrading.must_stop_all(cluster)
-        upgrading.stop_left_behind(cluster, console)
+        upgrading.stop_left_behind(cluster, console, release)
         running = cluster.running  # before this deploy starts any node
         can_use_databases = bool(self._current and cluster.primary) and not must_stop_all
         if can_use_databases:
@@ -155,7 +155,7 @@ class Rollout:
         if cluster.primary is not None:
             cluster.wait_until_healthy(running)
         self._store_intent()
-        upgrading.stop_all(cluster, console)
+        upgrading.stop_all(cluster, console, self.release)
         try:
             return try_release(cluster, console, self.release).migrated
         except DeployError as error:

@@ -7,7 +7,6 @@ backup, and a deploy has replaced its API_KEY "leaked". Where a format has inten
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import tarfile
@@ -94,16 +93,15 @@ def test_only_the_shared_directory_has_its_uploads(tmp_path: Path, format: int) 
 
 
 @pytest.mark.slow
-def test_machine_format_3_gets_its_list_of_files(tmp_path: Path) -> None:
-    cluster, disk = frozen_machine(tmp_path, 3)
+def test_the_written_files_of_machine_format_3(tmp_path: Path) -> None:
+    _, disk = frozen_machine(tmp_path, 3)
     old = disk.root / "releases" / disk.facts.current
+    (old / "installed").touch()
+    disk.pass_time()
     write(old, {"site/media/a.txt": "an upload", "site/note.txt": "a note"})
-    os.utime(old / "installed", (0, 0))  # long before the site has written them
-    upgrading.convert_releases(cluster)
-    assert list(json.loads((old / "files.json").read_text())) == ["site/litefs_settings.py"]
 
     site = disk.install("new", shared={"MEDIA_ROOT": "media"})
-    assert disk.switch("new").problems == []
+    assert "site/note.txt" in disk.switch("new")
     assert read(site / "media") == {"a.txt": "an upload"}
     assert read(disk.state / "rescued" / old.name) == {"site/note.txt": "a note"}
 

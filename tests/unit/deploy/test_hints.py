@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from django.db.models import FileField
@@ -18,7 +17,6 @@ from pytest_django import Settings
 
 from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.review import app_checks
-from litefs_django.deploy.rollout import written_files
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout, Result
 
 SETTINGS = "shop/settings.py"
@@ -250,21 +248,4 @@ def test_the_new_media_url_is_not_below_static_url(
     settings.MEDIA_URL = f"{static_url}files/"
     (line,) = lines()
     settings.MEDIA_URL = json.loads(line.removeprefix("MEDIA_URL = "))
-    assert lines() == []
-
-
-def test_the_line_that_keeps_written_files() -> None:
-    pasted: dict[str, Any] = {"LITEFS_DEPLOY": DEPLOY | {"DIRECTORIES": ["data"]}}
-    directories = ["data", 'Büro "2"']
-    group = {"count": 1, "where": "site", "kind": "release", "examples": ["a"], "directories": directories}
-    survey = written_files.Survey(f"survey={json.dumps({'groups': [group]})}")
-
-    def lines() -> list[str]:
-        cluster = Mock(deploy=parse_deploy_settings(pasted["LITEFS_DEPLOY"]))
-        printed = written_files._describe(cluster, {Mock(): survey})
-        return [line.strip() for line in printed if "LITEFS_DEPLOY" in line]
-
-    (line,) = lines()
-    exec(line, {}, pasted)
-    assert pasted["LITEFS_DEPLOY"] == DEPLOY | {"DIRECTORIES": directories}
     assert lines() == []

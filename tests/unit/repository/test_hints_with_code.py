@@ -17,7 +17,6 @@ OTHER_TESTS = {
     "_check_unsigned_storages W110": "test_the_hints_for_other_storages_change_no_url",
     "_check_variables": "test_one_refusal_whose_lines_are_enough",
     "_check_written": "test_the_hints_for_files_and_tasks_end_their_problems",
-    "_describe": "test_the_line_that_keeps_written_files",
     "_new_lines": "test_the_settings_file",
     "_sort_findings": "test_the_line_that_silences_a_check",
     "as_replaced_engine W117": "test_the_recipe_for_an_own_engine",
@@ -28,6 +27,7 @@ OTHER_TESTS = {
     "fix": "test_links_in_stored_text_and_their_fix",
     "maintenance_warnings": "test_the_hints_for_packages",
     "package_warnings": "test_the_hints_for_packages",
+    "place_for_lines": "test_the_lines_can_be_pasted_into_any_settings",
     "read": "test_the_hint_for_missing_settings",
     "summarize": "test_the_hints_can_be_pasted_in_their_order",
 }

@@ -23,7 +23,7 @@ DOMAIN = "site.test"
 MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": ["credit"], "G": ["credit", "python"]}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
-_UNNOTICED |= {"add_file_lists", "hold_workers", "install_release", "start_reader", "store_intent"}
+_UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
 _TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
@@ -391,6 +391,8 @@ class World:
                 return "" if disk.is_updated else "yes"
             case "start_reader":
                 return "serving"
+            case "written_files":
+                return "[]"
             case "clean":
                 disk.releases &= {disk.current, disk.previous, disk.started}
             case _:
