@@ -21,6 +21,7 @@ from litefs_django._litefs.databases.transaction_files import HEADER, MAGIC, Hea
 _SIZES = struct.Struct(">III")  # in the first page: the number of pages, the first trunk page, the number of free pages
 _SIZES_OFFSET = 28
 _RESERVED_OFFSET = 20  # of the number of bytes that each page leaves unused
+_MUCH_SPACE = 10_000_000  # unused bytes from which litefs_shrink is suggested
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,10 @@ class Space:
 
     size: int
     unused: int
+
+    @property
+    def is_worth_shrinking(self) -> bool:
+        return self.unused >= max(_MUCH_SPACE, self.size / 10)
 
 
 def read_space(directory: Path) -> Space | None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from litefs_django._litefs.health.rules import Problem, Rule
 
 # For a node that is down, these only repeat `node-down`.
-_SYMPTOMS = (Rule.VOTER_UNREACHABLE, Rule.SUPERVISOR_DOWN, Rule.SERVER_DOWN, Rule.SERVER_UNREACHABLE, Rule.ADDRESS_DOWN)
+SYMPTOMS = (Rule.VOTER_UNREACHABLE, Rule.SUPERVISOR_DOWN, Rule.SERVER_DOWN, Rule.SERVER_UNREACHABLE, Rule.ADDRESS_DOWN)
 
 
 def join_by_cause(problems: Collection[Problem]) -> list[Problem]:
@@ -23,7 +23,7 @@ def join_by_cause(problems: Collection[Problem]) -> list[Problem]:
     risks = [problem for problem in problems if problem.rule is Rule.NO_STANDBY]
     joined = []
     for problem in problems:
-        is_symptom = problem.node in down_nodes and problem.rule in _SYMPTOMS
+        is_symptom = problem.node in down_nodes and problem.rule in SYMPTOMS
         if problem is down[0]:
             message = " ".join(part.message for part in (problem, *risks))
             joined.append(replace(problem, message=message))

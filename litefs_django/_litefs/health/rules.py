@@ -23,7 +23,7 @@ REPLACE_FIXED_PRIMARY = (
     'set LITEFS["PRIMARY"] to the most advanced replica, restart all nodes, and run '
     "`manage.py litefs_promote --accept-data-loss` there."
 )
-_CATCH_UP = "Run `litefs_deploy restart {node}`. It switches the machine, or names the command that does."
+_CATCH_UP = "Run `litefs_deploy restart {node}`."
 _CHECK = "Run `manage.py litefs_check` on {node}."
 _DISMISS = "Find the lost rows, then run on {node}: manage.py litefs_status --dismiss"
 _DISMISS_TASKS = (

@@ -6,14 +6,18 @@ import secrets
 from datetime import UTC, datetime
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.commands.deployment import Deployment
+from litefs_django.deploy.commands.replacing import catch_up
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.environment_file import as_shell
+from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.holding import holding, wait_for_replication
 from litefs_django.deploy.rollout.starting import await_servers
+from litefs_django.deploy.rollout.switching import Switch
 
 _TAKEOVER_TIMEOUT = 30.0  # seconds
 _SHRINK_COPIES = 4  # litefs_shrink's, and the reader's
@@ -28,10 +32,22 @@ def stop(cluster: Cluster, console: Console, name: str) -> None:
     console.note(f"{name} stays stopped, also after a reboot, until `{command}` or the next deploy.")
 
 
-def restart(cluster: Cluster, console: Console, /, name: str, **options: object) -> None:
+def restart(deployment: Deployment, name: str) -> None:
+    """Start or restart a node. An outdated machine first gets the release of the others."""
+    cluster = deployment.cluster
+    console = deployment.console
     machine = cluster.find(name)
     _confirm_outage(cluster, console, machine)
+    if not cluster.is_outdated(machine) or cluster.unfinished:
+        _start(cluster, console, machine)
+        return
+    release = catch_up(deployment, machine)
     _start(cluster, console, machine)
+    # Without this machine, the deploy may have postponed the restarts of the others.
+    machine.read_facts()
+    switch = Switch(cluster, console, release, History(cluster).last)
+    if cluster.primary is not None and not switch.is_needed:
+        switch.complete(cluster.running)
 
 
 def resync(cluster: Cluster, console: Console, /, name: str, **options: object) -> None:

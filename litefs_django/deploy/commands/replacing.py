@@ -1,4 +1,4 @@
-"""Gives new machines the place of lost ones. The site keeps its release, and so its code and its secrets."""
+"""Gives new and outdated machines the deployed release. The site keeps its code and its secrets."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from litefs_django.deploy.common.intent import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health, preflight
+from litefs_django.deploy.machines.certificates import open_to_visitors
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import RELEASES
+from litefs_django.deploy.machines.machine import RELEASES, Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
@@ -47,6 +48,36 @@ def replace_machines(deployment: Deployment, /, *, names: Sequence[str], **optio
             switch.one_by_one()
         switch.complete(cluster.machines)
         finish(cluster, console, release, dns)
+
+
+def catch_up(deployment: Deployment, machine: Machine) -> Release:
+    """Give an outdated machine all that it has missed, and return the release. No other machine switches.
+
+    The switch comes last, so the machine stays outdated if the command is interrupted.
+    """
+    cluster = deployment.cluster
+    console = deployment.console
+    cluster.machines.sort(key=cluster.is_outdated)  # several steps copy from the first machine
+    assert cluster.newest is not None
+    newest = cluster.newest.facts
+    release = cluster.newest.read_release(newest.current)
+    _check_same_nodes(cluster, release)
+    _use_deployed_domains(cluster, release)
+    for other in cluster.machines:
+        preflight.check_owner(cluster, other)  # one that was locked out must not get the new secret
+    has_dns = any(other.facts.has_dns for other in cluster.machines if not cluster.is_outdated(other))
+
+    installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+    installing.install_stored(cluster, console, release.id, deployment.temporary)
+    if has_dns:
+        DnsSetup(cluster, console, deployment.project).update_machines(release)
+    elif machine.facts.has_dns:
+        machine.change("remove_dns")
+    with console.step(f"Switching {machine.name}"):
+        machine.change("configure", release.id)
+        open_to_visitors(cluster, release.id, health.domains_of(release))
+        machine.change_and_read_facts("switch_and_end_hold", release.id, newest.previous, str(newest.generation))
+    return release
 
 
 def _check_replacement(cluster: Cluster, console: Console, names: Sequence[str]) -> None:

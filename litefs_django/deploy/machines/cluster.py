@@ -184,6 +184,15 @@ class Cluster:
         """The machines that were removed or replaced, according to any machine."""
         return {entry for machine in self.machines for entry in machine.facts.retired}
 
+    def is_outdated(self, machine: Machine) -> bool:
+        """Return True if the machine has missed a switch, or the replacement of another machine."""
+        generation = self.newest.facts.generation if self.newest else 0
+        return machine.facts.generation < generation or not self.retired.issubset(machine.facts.retired)
+
+    @property
+    def is_locked_by_other(self) -> bool:
+        return any(machine.is_locked_by_other for machine in self.machines)
+
     @property
     def intent(self) -> Intent | None:
         """The last operation, or None if no machine has an intent. It is done only if all copies say so."""
@@ -221,7 +230,7 @@ class Cluster:
     @property
     def unfinished(self) -> Problem | None:
         """The operation that was begun and has not ended, with the command that finishes it."""
-        if any(machine.is_locked_by_other for machine in self.machines):
+        if self.is_locked_by_other:
             return None
         if any(machine.facts.next_secret for machine in self.machines):
             return as_unfinished("change-cluster-secret", options=self._console.options)
@@ -285,11 +294,9 @@ class Cluster:
         """The problems that litefs_status has found, except for `unfinished`."""
         return [problem for problem in self.status.problems if problem.rule is not Rule.UNFINISHED]
 
-    def list_problems(self, *more: str, without: Rule | None = None) -> str:
-        """Return the lines of litefs_status about what is not healthy, and those of `more` that it lacks."""
-        own = [problem.with_fix for problem in join_by_cause(self.problems) if problem.rule is not without]
-        texts = dict.fromkeys([*own, *more])
-        return "\n".join(f"- {text}" for text in texts)
+    def list_problems(self) -> str:
+        """Return the lines of litefs_status about what is not healthy."""
+        return "\n".join(f"- {problem.with_fix}" for problem in join_by_cause(self.problems))
 
 
 def _owner() -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from litefs_django._litefs.databases.free_pages import Space
 from litefs_django._litefs.health.rules import Problem, Rule
 
 
@@ -29,6 +30,13 @@ class Lease:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Backup:
+    database: str = ""
+    behind: float = 0.0  # seconds
+    error: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
 class Status:
     """The cluster as one node sees it."""
 
@@ -37,9 +45,15 @@ class Status:
     standbys: Sequence[str] = ()
     alone_since: str | None = None  # None unless the primary saves without a standby
     problems: Sequence[Problem] = ()
+    backups: Sequence[Backup] = ()
+    spaces: Mapping[str, Space] = field(default_factory=dict)  # by database
 
     def node(self, name: str) -> Node:
         return next((node for node in self.nodes if node.name == name), Node())
+
+    def has_lost(self, name: str) -> bool:
+        """Return True if this voter is not connected, and its LiteFS does not answer either."""
+        return self.lease is not None and self.lease.voters.get(name) is False and not self.node(name).answers
 
     def are_in_sync(self, voters: Iterable[str]) -> bool:
         """Return True if these voters are connected and follow the primary, which has a standby if it can have one."""

@@ -76,13 +76,20 @@ def check_records(cluster: Cluster, states: Collection[State]) -> Findings:
     return found
 
 
+def find_foreign_records(cluster: Cluster, states: Collection[State]) -> list[tuple[str, str]]:
+    """Return the domain and the address of each record at the provider that the machines will not remove."""
+    keeper = _find_keeper(cluster, states)
+    if keeper is None:
+        return []
+    known = {*keeper.addresses, *keeper.unsettled}
+    listed = [(domain, record.address) for domain, records in keeper.records.items() for record in records]
+    return [(domain, address) for domain, address in listed if address not in known]
+
+
 def _check_domains(keeper: State, ttl: int, found: Findings) -> None:
     for domain, records in keeper.records.items():
-        others = [record.address for record in records if record.address not in keeper.addresses]
         if not any(record.address in keeper.addresses for record in records):
             found.flaws[domain] = f"{domain} points to none of the site's machines."
-        elif others:
-            found.warnings.append(f"{domain} also points to {', '.join(others)}, which is not a machine of the site.")
         longest = max((record.ttl or 0 for record in records), default=0)
         if longest > ttl:
             found.warnings.append(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import chain
 from typing import Any, NamedTuple
@@ -17,11 +17,11 @@ from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.domains import compare_records
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.machines.public_side import PublicSide, addresses_of, addresses_of_machines, public_address
+from litefs_django.deploy.machines.public_side import PublicSide, public_address
 from litefs_django.deploy.on_machine.site_files.unshared import Unshared
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.records.files import State
 
 _MAX_LINES = 10
 
@@ -29,6 +29,7 @@ _MAX_LINES = 10
 class Report(NamedTuple):
     problems: list[str]
     warnings: list[str]
+    wrong_records: Sequence[str] = ()  # only the owner can remove them
 
 
 def is_caddy_running(machine: Machine) -> bool:
@@ -43,18 +44,20 @@ def visit_site(cluster: Cluster, release: Release, patience: float = 0.0, *, has
     if cluster.deploy.balancer:
         through_dns = PublicSide((cluster.data_nodes or cluster.machines)[0], None)
         places["the balancer"] = _visit(through_dns, release, patience, may_be_closed=False)
-    elif has_new_records:  # this computer's resolver may have the old ones in its cache
-        lost = _check_records(cluster, release, states).flaws
-        unseen = [f"This computer does not see the new records of {domain} yet." for domain in lost]
+    records = compare_records(cluster, domains_of(release), states)
+    if has_new_records:  # this computer's resolver may have the old ones in its cache
+        unseen = [f"This computer does not see the new records of {domain} yet." for domain in records.lost]
         places["DNS"] = Findings(warnings=unseen)
     else:
-        places["DNS"] = _check_records(cluster, release, states)
+        fault = "has no record" if cluster.deploy.balancer else "points to no machine that answers"
+        lost = {name: f"{name} {fault}. Correct its records." for name in records.lost}
+        places["DNS"] = Findings(lost, records.warnings)
     if cluster.deploy.dns:
         places[f"DNS at {cluster.deploy.dns}"] = dns_status.check_records(cluster, states)
     problems = _merge({name: found.flaws.values() for name, found in places.items()})
     warnings = _merge({name: found.warnings for name, found in places.items()})
     unshared = _check_unshared(cluster)  # now, because the visits may have made the site write
-    return Report([*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings])
+    return Report([*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings], records.wrong)
 
 
 def _visit_machine(cluster: Cluster, machine: Machine, release: Release, patience: float) -> Findings:
@@ -103,12 +106,6 @@ def read_unshared(lists: Iterable[Iterable[Mapping[str, Any]]]) -> list[Unshared
     """Return the first few directories in the machines' lists."""
     found = {entry["directory"]: from_json(Unshared, entry) for entry in chain.from_iterable(lists)}
     return list(found.values())[:_MAX_LINES]
-
-
-def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:
-    own = addresses_of_machines(cluster.data_nodes).union(*(state.addresses for state in states))
-    lost = [domain for domain in domains_of(release) if own.isdisjoint(addresses_of(domain))]
-    return Findings({name: f"{name} points to no machine that answers. Correct its records." for name in lost})
 
 
 def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str]) -> None:

@@ -29,6 +29,17 @@ def addresses_of(domain: str) -> list[str]:
     return [str(socket_address[0]) for *_, socket_address in sorted(answers)]
 
 
+def has_route(address: str) -> bool:
+    """Return False if this computer cannot try this address, like one of IPv6 in many networks. Sends nothing."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((address, layout.PUBLIC_PORT))
+    except OSError:
+        return False
+    return True
+
+
 def addresses_of_machines(machines: Sequence[Machine]) -> set[str]:
     return {address for machine in machines for address in (machine.address, *machine.facts.addresses)}
 
@@ -52,30 +63,35 @@ class PublicSide:
     def visit(self, domains: Sequence[str], path: str) -> Findings:
         """Check the certificate of the first domain, and then the page with its assets."""
         domain = domains[0]
+        if flaw := self.find_flaw(domain):
+            return Findings({domain: flaw}, is_down=True)
+        self.is_reached = True
+        found = Visit(partial(fetch, self._connect), domains).check(path)
+        if not self._context.check_hostname:
+            found.warnings.append(
+                f"The certificate of {domain} was not verified: it is from the site's own authority, and browsers "
+                "that lack this authority refuse it. To verify it, set SSL_CERT_FILE to the root certificate."
+            )
+        return found
+
+    def find_flaw(self, domain: str) -> str:
+        """Return the reason why no TLS connection for this domain succeeds, or ""."""
         try:
             self._find_authority(domain)
         except ssl.SSLCertVerificationError as error:
-            flaw = f'The certificate of {domain} is not valid ({error.verify_message}). See "journalctl -u caddy".'
+            return f'The certificate of {domain} is not valid ({error.verify_message}). See "journalctl -u caddy".'
         except ssl.SSLError as error:
             flaw = f'The TLS handshake for {domain} fails ({error.reason}). See "journalctl -u caddy".'
             with suppress(DeployError):  # the flaw counts without this detail, too
                 if reason := order_error(self._machine, domain):
                     flaw += f" The last failed order of a certificate on {self._machine.name}: {reason}"
+            return flaw
         except OSError as error:
-            flaw = (
+            return (
                 f"This computer cannot connect to port {layout.PUBLIC_PORT} of {self._address or domain} "
                 f"({error.strerror or 'timed out'}). Open that port in your firewall."
             )
-        else:
-            self.is_reached = True
-            found = Visit(partial(fetch, self._connect), domains).check(path)
-            if not self._context.check_hostname:
-                found.warnings.append(
-                    f"The certificate of {domain} was not verified: it is from the site's own authority, and browsers "
-                    "that lack this authority refuse it. To verify it, set SSL_CERT_FILE to the root certificate."
-                )
-            return found
-        return Findings({domain: flaw}, is_down=True)
+        return ""
 
     def _find_authority(self, domain: str) -> None:
         """Connect, and try each remedy for an unknown authority. Raise OSError unless a connection succeeds."""

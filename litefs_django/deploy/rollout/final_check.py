@@ -12,11 +12,14 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.certificates import open_to_visitors
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.diagnosis import find_problems
 from litefs_django.deploy.machines.dns_status import wait_for_records
-from litefs_django.deploy.machines.machine import names
+from litefs_django.deploy.machines.machine import Machine, names
+from litefs_django.deploy.machines.verdict import describe_release, print_verdict
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import written_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
+from litefs_django.deploy.rollout.installing import read_stored
 
 _SETTLE_TIME = 10.0  # seconds
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
@@ -51,20 +54,36 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         is_new = dns is not None and dns.has_new_domains
         time.sleep(max(0.0, earliest_visit - time.monotonic()))
         visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE, has_new_records=is_new))
+        stored = run_in_thread(lambda: _as_stored(cluster, release))
         settle(cluster)
         workers = health.worker_problems(cluster, release)
-        flaws, warnings = visit.result()
-    _report(cluster, console, release, [*flaws, *workers], warnings)
+        report = visit.result()
+    _report(cluster, console, stored.result(), report, workers)
 
 
-def _report(cluster: Cluster, console: Console, release: Release, flaws: list[str], warnings: list[str]) -> None:
-    """Print these findings with those of the last status. An overload is only a warning."""
-    overload = [problem.with_fix for problem in cluster.problems if problem.rule is Rule.OVERLOADED]
-    for warning in (*warnings, *overload):
+def _as_stored(cluster: Cluster, release: Release) -> Release:
+    """Return the machines' manifest: a release that was installed before keeps its date and its commit."""
+    try:
+        return read_stored(cluster, release.id)
+    except DeployError:  # the report names a machine that has just died
+        return release
+
+
+def _report(cluster: Cluster, console: Console, release: Release, report: health.Report, workers: list[str]) -> None:
+    """Print these findings with those of the last status. An overload and a wrong record are only warnings."""
+    found = []
+    if cluster.problems or cluster.absent:
+        cluster.each(Machine.read_facts, may_die=True)  # the nodes may have started since
+        found = find_problems(cluster, release)
+    overload = [problem.with_fix for problem in found if problem.rule is Rule.OVERLOADED]
+    problems = [problem.with_fix for problem in found if problem.rule is not Rule.OVERLOADED]
+    problems += [*report.problems, *workers]
+    for warning in (*report.warnings, *report.wrong_records, *overload):
         console.warn_once(warning)
-    console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
-    if problems := cluster.list_problems(*map(str, cluster.absent.values()), *flaws, without=Rule.OVERLOADED):
-        console.note(f"Not healthy:\n{problems}")
+    console.note(f"https://{release.domain}/ runs {describe_release(release)} on {names(cluster.data_nodes)}.")
+    exceptions = {"the overload": overload, "the DNS records": report.wrong_records}
+    print_verdict(cluster, console, release, problems, [name for name, texts in exceptions.items() if texts])
+    if problems:
         previous = {machine.facts.previous for machine in cluster.machines}
         has_previous = any(id and not cluster.is_too_old(id) for id in previous)
         way_back = " To go back, use `litefs_deploy rollback`." if has_previous else ""
@@ -72,7 +91,6 @@ def _report(cluster: Cluster, console: Console, release: Release, flaws: list[st
             f"Release {release.id} is deployed nevertheless. `litefs_deploy logs` shows errors, and "
             f"`litefs_deploy status` checks again.{way_back}"
         )
-    console.note("Healthy, except for the overload." if overload else "Healthy.")
 
 
 def settle(cluster: Cluster) -> None:

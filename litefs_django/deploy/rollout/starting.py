@@ -150,18 +150,18 @@ def await_servers(cluster: Cluster, console: Console, machines: Sequence[Machine
     def wait(machine: Machine) -> None:
         state = await_server(machine, machine.facts.generation, console)
         if state == "outdated":
-            raise DeployError(f"{machine.name} runs, but has missed a deploy or a rollback.{_how_to_catch_up(cluster)}")
+            fix = _how_to_catch_up(cluster, console, machine)
+            raise DeployError(f"{machine.name} runs, but has missed a deploy or a rollback.{fix}")
         if state != "serving":
             raise _as_error_with_log(machine, f"The server of {machine.name} does not start.")
 
     cluster.each(wait, [machine for machine in machines if not (machine.is_witness or machine.facts.is_pinned)])
 
 
-def _how_to_catch_up(cluster: Cluster) -> str:
+def _how_to_catch_up(cluster: Cluster, console: Console, machine: Machine) -> str:
     if cluster.unfinished:  # each error names the fix for that
         return ""
-    if cluster.intent and cluster.intent.goes_back:
-        return (
-            " To give it the release of the others, use `litefs_deploy rollback`. They keep their release and the data."
-        )
-    return " Deploy the code that the others run."
+    command = console.command("restart", machine.name)
+    if cluster.is_outdated(machine):
+        return f" Run `{command}`."
+    return f" Start a machine that has the newest release, and then run `{command}`."

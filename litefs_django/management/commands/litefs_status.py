@@ -24,7 +24,6 @@ from litefs_django.db.command_output import format_size
 from litefs_django.management.base import LiteFSCommand, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
-_MUCH_SPACE = 10_000_000  # unused bytes from which litefs_shrink is suggested
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -167,7 +166,7 @@ def _backup_row(backup: BackupReport) -> tuple[str, str]:
 
 def _space_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
     for name, space in status.spaces.items():
-        if space.unused >= max(_MUCH_SPACE, space.size / 10):
+        if space.is_worth_shrinking:
             free = f"{format_size(space.unused)} of {format_size(space.size)} are unused"
             fix = "`litefs_deploy shrink ALIAS` or litefs_shrink frees it"
             yield "SPACE", f"{name}: {free}. SQLite reuses this space. {fix}."

@@ -90,12 +90,6 @@ def test_the_status_and_the_alert_say_how_to_replace(owner: Owner, monkeypatch: 
     assert hint.endswith("On your computer: manage.py litefs_deploy restart web2")
 
 
-def test_the_status_of_releases_from_earlier_versions(owner: Owner) -> None:
-    output = owner.run(World(3), "status")[1]
-    assert "\nRelease A123: commit and date not recorded\n" in output
-    assert "\nPrevious release Z123: commit and date not recorded" in output
-
-
 @pytest.mark.slow
 def test_the_undo_is_after_the_last_write_and_before_the_first_import(owner: Owner) -> None:
     seconds = set()

@@ -1,0 +1,57 @@
+"""The last lines of `status` and of a deploy: the release, what the site lacks, and its health."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+from litefs_django.db.moments import format_moment
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.packing.release import Release
+
+
+def describe_release(release: Release) -> str:
+    """Return the id with the date and the commit, as far as they are known."""
+    if not release.packed_at:
+        return f"release {release.id} of an unknown date"
+    text = f"release {release.id} of {format_moment(release.packed_at)}"
+    if not release.commit:
+        return text
+    changes = " with uncommitted changes" if release.has_uncommitted_changes else ""
+    return f"{text} (commit {release.commit[:7]}{changes})"
+
+
+def print_verdict(
+    cluster: Cluster, console: Console, release: Release, problems: Sequence[str], exceptions: Sequence[str] = ()
+) -> None:
+    """Print the lasting warnings, and then the problems. `exceptions` name faults that do not fail the command."""
+    for warning in _find_shortcomings(cluster, release):
+        console.warn_once(_with_options(console, warning))
+    if release.missing_workers:
+        exceptions = [*exceptions, "the tasks that no worker runs"]
+    if problems:
+        lines = "".join(f"\n- {text}" for text in dict.fromkeys(problems))
+        console.note(f"Not healthy:{_with_options(console, lines)}")
+    elif exceptions:
+        console.note(f"Healthy, except for {' and '.join(exceptions)}.")
+    else:
+        console.note("Healthy.")
+
+
+def _find_shortcomings(cluster: Cluster, release: Release) -> Iterator[str]:
+    if release.has_backup is False:
+        yield 'The site has no backup, so its data is lost with its machines. Set LITEFS["BACKUP"], and deploy.'
+    if release.has_alerts is False:
+        yield (
+            "The site sends no alerts, so you may not notice a failure. Set LITEFS_ALERT_URLS in "
+            f"{cluster.deploy.env_file}, and deploy."
+        )
+    for command in release.missing_workers:
+        yield f'No worker runs the site\'s tasks. Add "{command}" to LITEFS_DEPLOY["WORKERS"], and deploy.'
+
+
+def _with_options(console: Console, text: str) -> str:
+    """Make each advised command act on this deployment. The machines do not know the options that choose it."""
+    command = console.command()
+    return re.sub(r"(`|manage\.py )litefs_deploy(?! --(deployment|settings)=)", lambda found: found[1] + command, text)

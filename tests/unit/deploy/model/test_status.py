@@ -1,0 +1,229 @@
+"""The words of `status`, and that its advice mends each problem at the first try."""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.health.rules import Rule
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy.commands import status
+from litefs_django.deploy.machines import health
+from litefs_django.deploy.machines.machine import Machine
+from tests.unit.deploy.model.owner import Owner
+from tests.unit.deploy.model.test_advice import reinstall
+from tests.unit.deploy.model.test_interruptions import RESTORE, VANISHES, interrupted, prepare
+from tests.unit.deploy.model.world import World, code_of
+
+JARGON = re.compile(r"(?i)\b(raft|term|voters?|votes?|lease|leader|txid|position|NODE\b(?!-))")
+
+
+@pytest.fixture
+def owner(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Owner:
+    return Owner(monkeypatch, tmp_path)
+
+
+def follow_advice(owner: Owner, world: World) -> list[str]:
+    """Do what one status says first for each problem. Return these steps, after which the site must be healthy."""
+    code, output = owner.run(world, "status")
+    assert code == 1
+    assert not JARGON.search(output.replace("No node is running", "")), output
+    steps = []
+    for fix in re.findall(r"Fix \(.*?\): (.*)", output):
+        if off := re.match(r"Turn (\w+) on", fix):
+            world.power_on(off[1])
+            steps.append(off[0])
+        elif command := re.search(r"`litefs_deploy (.*?)`", fix):
+            owner.run(world, command[1])
+            steps.append(command[1])
+    assert owner.run(world, "status")[1].endswith("\nHealthy.")
+    assert not world.wrongs
+    return steps
+
+
+def missing(owner: Owner, world: World, name: str, *commands: str) -> World:
+    world.cut_power(name)
+    for command in commands:
+        owner.run(world, command)
+    world.power_on(name)
+    return world
+
+
+def report(monkeypatch: pytest.MonkeyPatch, change: Callable[[World, dict[str, Any]], None]) -> None:
+    """Let `change` edit the status of the nodes."""
+    read = World.status
+
+    def changed(world: World, name: str) -> dict[str, Any]:
+        if found := read(world, name):
+            change(world, found)
+        return found
+
+    monkeypatch.setattr(World, "status", changed)
+
+
+def with_manifest(monkeypatch: pytest.MonkeyPatch, **fields: Any) -> None:
+    read = Machine.read_release
+    monkeypatch.setattr(Machine, "read_release", lambda machine, id: replace(read(machine, id), **fields))
+
+
+def test_a_healthy_site(owner: Owner, monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
+    settings.TIME_ZONE = "UTC"
+    assert "runs release A12 of an unknown date." in owner.run(World(2), "status")[1]
+    with_manifest(monkeypatch, packed_at=86400, commit="0123456789", has_backup=True, has_alerts=True)
+    assert owner.run(World(2), "status")[1].splitlines() == [
+        "https://site.test/ runs release A12 of 1970-01-02 00:00:00 UTC (commit 0123456).",
+        "Before that, it ran release Z12 of 1970-01-02 00:00:00 UTC (commit 0123456).",
+        "",
+        "web1 (10.0.0.1) serves pages, and saves all writes (primary).",
+        "web2 (10.0.0.2) serves pages, and keeps a copy of the data.",
+        "witness3 (10.0.0.3) only helps to choose the primary (witness).",
+        "",
+        "Healthy.",
+    ]
+
+
+@pytest.mark.parametrize("command", ["status", "N", "rollback", "restart web2"])
+def test_what_a_site_lacks_is_named_each_time(owner: Owner, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    with_manifest(monkeypatch, has_backup=False, has_alerts=False, missing_workers=["python manage.py run_huey"])
+    code, output = owner.run(World(3), command)
+    assert code == 0
+    assert [text in output for text in ("no backup", "no alerts", '"python manage.py run_huey"')] == [True] * 3
+    assert output.endswith("\nHealthy, except for the tasks that no worker runs.")
+
+
+def test_a_wrong_record_fails_the_status_but_no_deploy(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "visit_site", lambda *_, **options: health.Report([], [], ["Remove it."]))
+    code, output = owner.run(World(3), "status")
+    assert (code, output.splitlines()[-2:]) == (1, ["Not healthy:", "- Remove it."])
+    code, output = owner.run(World(3), "N")
+    assert (code, output.splitlines()[-1]) == (0, "Healthy, except for the DNS records.")
+
+
+@pytest.mark.parametrize(("count", "name"), [(3, "web1"), (2, "witness3")])
+@pytest.mark.parametrize("commands", [["N"], ["B"], ["B", "C"], ["rollback"], [RESTORE]])
+def test_a_machine_that_has_missed_commands(owner: Owner, count: int, name: str, commands: list[str]) -> None:
+    world = missing(owner, World(count), name, *commands)
+    deployed = world.disks["web2"].current, list(world.applied)
+    assert follow_advice(owner, world) == [f"restart {name}"]
+    assert (world.disks["web2"].current, world.applied) == deployed
+    assert len({(disk.current, disk.started, disk.previous, disk.generation) for disk in world.disks.values()}) == 1
+
+
+def test_a_machine_that_has_missed_a_replacement(owner: Owner) -> None:
+    world = World(5)
+    world.cut_power("web1")
+    world.disks["web2"].retired = "web9,10.0.0.9,1"
+    world.power_on("web1")
+    assert "restart web1" in follow_advice(owner, world)
+
+
+def test_a_postponed_restart(owner: Owner) -> None:
+    world = prepare(owner, 3, "N")
+    world.disks["web2"].started = "A123"
+    assert "Run `litefs_deploy restart web2`.\nHealthy." in owner.run(world, "status")[1]
+    assert "Warning" not in owner.run(world, "restart web2")[1]
+
+
+@pytest.mark.slow
+def test_an_interrupted_restart_of_an_outdated_machine(owner: Owner) -> None:
+    for where, world, _ in interrupted(owner, missing(owner, World(3), "web1", "B"), "restart web1", [VANISHES]):
+        if owner.run(world, "status")[0]:
+            follow_advice(owner, world)
+        disk = world.disks["web1"]
+        assert {code_of(id) for id in (disk.current, disk.configured, disk.public)} == {"B"}, where
+
+
+def test_a_locked_out_machine_does_not_get_the_secret(owner: Owner) -> None:
+    world = missing(owner, World(3), "web1", "N", "change-cluster-secret")
+    assert "After a reinstallation, run `litefs_deploy replace web1`." in owner.run(world, "status")[1]
+    assert (owner.run(world, "restart web1")[0], world.log) == (1, [])
+    reinstall(world, "web1").disks["web1"].secret = world.disks["web2"].secret  # no machine of the model is unclaimed
+    assert follow_advice(owner, world) == ["replace web1"]
+
+
+@pytest.mark.parametrize(
+    ("count", "names"), [(1, ["web1"]), (2, ["witness3"]), (3, ["web1", "web2"]), (3, ["web1", "web2", "web3"])]
+)
+def test_stopped_machines(owner: Owner, count: int, names: list[str]) -> None:
+    world = prepare(owner, count, *(f"stop {name}" for name in names))
+    assert follow_advice(owner, world) == [f"restart {name}" for name in names]
+
+
+@pytest.mark.parametrize(("names", "if_lost"), [(["web1"], "replace web1"), (["web1", "web2"], "abandon-lost")])
+def test_dead_machines(owner: Owner, names: list[str], if_lost: str) -> None:
+    world = World(3)
+    for name in names:
+        world.cut_power(name)
+    output = owner.run(world, "status")[1]
+    assert set(re.findall("`litefs_deploy (.*?)`", output)) == {if_lost}
+    assert output.count("\n- ") == len(names)
+    assert follow_advice(owner, world) == [f"Turn {name} on" for name in names]
+
+
+@pytest.mark.parametrize(("names", "step"), [(["web1"], "replace web1"), (["web1", "web2"], "abandon-lost")])
+def test_new_machines(owner: Owner, names: list[str], step: str) -> None:
+    output = owner.run(reinstall(World(3), *names), "status")[1]
+    assert set(re.findall("`litefs_deploy (.*?)`", output)) == {step}
+
+
+def test_only_litefs_hangs(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    hanging = ["web2"]
+    restart = World.restart
+
+    def hang(world: World, found: dict[str, Any]) -> None:
+        for name in hanging:
+            found["nodes"][1] = {"name": name, "answers": False}
+            found["problems"] = [asdict(Rule.NODE_DOWN.problem("http://web2/info did not answer.", name))]
+
+    report(monkeypatch, hang)
+    monkeypatch.setattr(World, "restart", lambda world, disk: (hanging.clear(), restart(world, disk)))
+    assert "lost for good" not in owner.run(World(3), "status")[1]
+    assert follow_advice(owner, World(3)) == ["restart web2"]
+
+
+@pytest.mark.parametrize("rule", [Rule.NO_MAJORITY, Rule.VOTER_UNREACHABLE, Rule.LEASE_UNKNOWN, Rule.NOT_MEMBER])
+def test_problems_of_raft_are_translated(owner: Owner, monkeypatch: pytest.MonkeyPatch, rule: Rule) -> None:
+    report(monkeypatch, lambda world, found: found["problems"].append(asdict(rule.problem("Raft's term", "web2"))))
+    output = owner.run(World(3), "status")[1]
+    assert f"Fix ({rule.id})" in output
+    assert not JARGON.search(output.replace(rule.id, ""))
+
+
+def test_the_advice_of_a_node_keeps_the_deployment(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LITEFS_DEPLOYED", "1")
+    report(monkeypatch, lambda world, found: found["problems"].append(asdict(Rule.SERVER_DOWN.problem("", "web2"))))
+    output = owner.run(World(3), "status --deployment staging")[1]
+    assert output.endswith("manage.py litefs_deploy --deployment=staging restart web2")
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_ssh_is_awaited_only_if_the_machine_may_be_alive(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, is_alive: bool
+) -> None:
+    world, ended = World(3), threading.Event()
+    if not is_alive:
+        world.cut_power("web1")
+    read = Machine.read_facts
+
+    def read_slowly(machine: Machine) -> None:
+        if machine.name == "web1":
+            ended.wait(0.3 if is_alive else None)
+        read(machine)
+
+    monkeypatch.setattr(Machine, "read_facts", read_slowly)
+    for name, value in {"run_in_thread": run_in_thread, "wait": futures.wait, "time": time}.items():
+        monkeypatch.setattr(status, name, value)
+    monkeypatch.setattr(status, "_SHORT_WAIT", 0.05)
+    try:
+        code, output = owner.run(world, "status")
+    finally:
+        ended.set()
+    assert (code, "answers neither this computer nor" in output) == ((0, False) if is_alive else (1, True))
