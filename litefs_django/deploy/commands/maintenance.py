@@ -45,7 +45,7 @@ def restart(deployment: Deployment, name: str) -> None:
     _start(cluster, console, machine)
     # Without this machine, the deploy may have postponed the restarts of the others.
     machine.read_facts()
-    switch = Switch(cluster, console, release, History(cluster).last)
+    switch = Switch(cluster, console, release, History(cluster).plan(release.id))
     if cluster.primary is not None and not switch.is_needed:
         switch.complete(cluster.running)
 
