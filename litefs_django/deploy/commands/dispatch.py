@@ -165,6 +165,11 @@ def _stop(deployment: Deployment, /, *, name: str, **options: Any) -> None:
         maintenance.stop(deployment.cluster, deployment.console, name)
 
 
+def _restart(deployment: Deployment, /, *, name: str, **options: Any) -> None:
+    with _maintaining(deployment, "restart"):
+        maintenance.restart(deployment, name)
+
+
 def _remove(deployment: Deployment, /, *, names: list[str], **options: Any) -> None:
     removing.remove(deployment, list(dict.fromkeys(names)))
     if options["update_requirements"]:
@@ -188,7 +193,7 @@ def _maintaining(deployment: Deployment, word: str) -> Iterator[None]:
     with deployment.locked(word):
         yield
         settle(deployment.cluster)
-        code = status.show_status(deployment.cluster, deployment.console, is_brief=True)
+        code = status.show_status(deployment.cluster, deployment.console)
     _exit_on_failure(code)
 
 
@@ -211,7 +216,7 @@ FUNCTIONS: dict[str, Callable[..., None]] = {
     "secret-key": getting_secrets.print_secret_key,
     "get-secrets": getting_secrets.get_secrets,
     "stop": _stop,
-    "restart": partial(_maintain, maintenance.restart),
+    "restart": _restart,
     "resync": partial(_maintain, maintenance.resync),
     "replace": replacing.replace_machines,
     "remove": _remove,

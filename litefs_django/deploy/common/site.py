@@ -26,6 +26,8 @@ class SiteSettings:
     not_uploads: Sequence[str]  # the prefixes of other storages in it, whose files may be private and are not imported
     readers: Sequence[str] = ()  # the nodes that never become the primary
     has_database_cache: bool = False
+    has_alerts: bool = False
+    missing_workers: Sequence[str] = ()  # the commands that its task queues need, and WORKERS lacks
     time_zone: str = ""
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
 

@@ -58,6 +58,11 @@ def has_domain(cluster: Cluster, machine: Machine) -> bool:
 def connect_to_deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
     """Connect, and return the machines that have a release, those of the last deploy first. `stack` locks them."""
     cluster.connect(stack)
+    return deployed_machines(cluster)
+
+
+def deployed_machines(cluster: Cluster) -> list[Machine]:
+    """Like `connect_to_deployed`, with the facts that were read already."""
     nodes = [machine for machine in cluster.machines if machine.facts.current and machine.facts.node == machine.name]
     found = [machine for machine in nodes if has_domain(cluster, machine)]
     if not found:

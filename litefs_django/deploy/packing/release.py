@@ -59,6 +59,9 @@ class Release:
     requirements_time: str = ""  # of the last --update-requirements
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     known_warnings: Sequence[str] = ()  # digests of those that its deploy has shown or counted
+    has_backup: bool | None = None  # None if the release does not say
+    has_alerts: bool | None = None
+    missing_workers: Sequence[str] = ()  # the commands that its task queues need, and `workers` lacks
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
@@ -198,6 +201,9 @@ class ReleaseBuilder:
             requirements_time=requirements_time,
             schedule={_unit(command): command for command in site.deploy.schedule},
             known_warnings=known_warnings,
+            has_backup="backup" in site.extras,
+            has_alerts=site.has_alerts,
+            missing_workers=site.missing_workers,
             commit=commit.hash,
             has_uncommitted_changes=commit.has_changes,
             packed_at=int(time.time()),

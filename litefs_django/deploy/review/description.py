@@ -109,6 +109,7 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
     asgi = getattr(settings, "ASGI_APPLICATION", None)
     media = Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
     extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
+    alerts = litefs.alerts
     static_url = settings.STATIC_URL or ""
     # Caddy serves only a plain path: not another server's URL, and not the whole site.
     is_plain_path = re.fullmatch(r"(/[\w.~-]+)+/", static_url, re.ASCII)
@@ -122,6 +123,7 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
         static_prefix=static_url if is_plain_path else "",
         readers=[node.name for node in litefs.cluster.data_nodes if not node.priority],
         has_database_cache=bool(find_caches(BaseDatabaseCache)),
+        has_alerts=bool(alerts and (alerts.mail_admins or alerts.urls or alerts.heartbeat_url)),
         time_zone=settings.TIME_ZONE or "",
         shared={name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
         stores_uploads=app_checks.stores_uploads(),

@@ -118,7 +118,7 @@ def use_one_node(project: Project, machines: Machines) -> None:
     project.deploy("stop", name)
     assert request(machines, int(name[-1]), text="passed on")[0] == 200
     assert machines.ssh(int(name[-1]), "systemctl is-active litefs-site").stdout == "inactive\n"
-    assert f"On your computer: manage.py litefs_deploy restart {name}" in project.deploy("status", code=1)
+    assert f"Run `litefs_deploy restart {name}`." in project.deploy("status", code=1)
     assert "cannot save anything" in project.deploy("stop", primary(machines), answers="n\n", code=1)
     assert project.deploy("restart", name).endswith("Healthy.\n")
 
@@ -189,7 +189,7 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
     wait_until(lambda: texts(machines, survivor) == saved, "it has all writes")
     for number in {1, 2, 3} - {survivor}:
         machines.cut_power(number)
-    assert "lost for good: litefs_deploy abandon-lost" in project.deploy("status", code=1)
+    assert "lost for good, run `litefs_deploy abandon-lost`" in project.deploy("status", code=1)
     assert "If they are lost for good, run `litefs_deploy abandon-lost`." in project.deploy(code=1)
     older = (project.path / SETTINGS).read_text()
     deployed = page(machines, survivor)["release"]

@@ -96,7 +96,7 @@ def test_random_interruptions(project: Project, machines: Machines) -> None:
 
 def is_backup_current(project: Project) -> bool:
     """After a power cut, the backup first waits for its former writer. Until then, no later moment can be restored."""
-    delays = re.findall(r"BACKUP .* ([\d.]+) s behind", project.deploy("status"))
+    delays = re.findall(r"The backup of .* is ([\d.]+) s behind", project.deploy("status"))
     return bool(delays) and all(float(delay) < 3 for delay in delays)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
-from tests.system.deploy.project import Project, request, visitors
+from tests.system.deploy.project import DOMAIN, Project, request, visitors
 from tests.system.deploy.saved_site import MANAGE, URLS, database_size, page, primary, texts, turn_on
 
 ALL = (1, 2, 3)
@@ -119,7 +119,9 @@ def remove_all_but(project: Project, machines: Machines, kept: int) -> None:
     removed = [number for number in ALL if number != kept]
     names = [f"web{number}" for number in removed]
     assert "Two machines tolerate no failure" in project.deploy("remove", names[0], code=1)
-    assert project.deploy("remove", *names, answers="y\n").endswith("Healthy.\n")
+    assert project.deploy("remove", *names, answers="y\n").endswith("Healthy, except for the DNS records.\n")
+    assert project.deploy("status", code=1).count("Remove that A record.") == 2
+    machines.set_hosts({DOMAIN: [kept]})
     assert re.findall(r"web\d", (project.path / "litefs_settings.py").read_text()) == [f"web{kept}"]
     assert machines.run(kept, f"{MANAGE} litefs_members").split() == [f"web{kept}"]
     for number in removed:

@@ -119,7 +119,7 @@ def undo_a_mistake(project: Project, machines: Machines) -> None:
     assert f"litefs_deploy restore '{moment}'\n" in project.deploy("status", code=1)
     output = project.deploy("restore", moment)
     assert output.endswith("Healthy.\n")
-    assert re.search(r": commit [0-9a-f]{12} with uncommitted changes, packed 20", output)  # litefs_settings.py
+    assert re.search(r" of 20.* \(commit [0-9a-f]{7} with uncommitted changes\)", output)  # litefs_settings.py
     assert texts(machines, 1) == ["since"]
 
     (undo,) = re.findall("To undo this restore, and all writes after it, run: manage.py (.*)", output)

@@ -440,7 +440,11 @@ def miss_a_deploy(project: Project, machines: Machines, lost: int, servers: str)
     machines.boot(lost)
     wait_for_problems(machines, lost % 3 + 1, "release-outdated", "worker-exits")
     output = project.deploy("status", code=1)
-    assert [output.count(text) for text in (", outdated", "(release-outdated)", "(worker-exits)")] == [1, 1, 1]
+    assert [output.count(text) for text in ("passes its visitors on", "(release-outdated)", "(worker-exits)")] == [
+        1,
+        1,
+        1,
+    ]
     wait_until(lambda: request(machines, lost)[0] == 200, "it answers")
     assert page(machines, lost)["release"] == release
     assert machines.run(lost, COUNT_SERVERS) == servers

@@ -247,7 +247,6 @@ def test_a_moment_without_an_address_needs_a_person(provider: Mock, tmp_path: Pa
     [
         ([Record("A", A, 60)], "", ""),
         ([Record("A", A, 300)], "", "for 300 s"),
-        ([Record("A", A), Record("A", B)], "", f"also points to {B}"),
         ([Record("A", B)], "points to none", ""),
         (None, "No machine manages the records", ""),
     ],

@@ -9,8 +9,6 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.json_records import from_json
-from litefs_django.deploy.commands import status
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -18,12 +16,13 @@ from litefs_django.deploy.machines import certificates
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import Status
 from litefs_django.deploy.machines.facts import Facts
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.health import Report
 from litefs_django.deploy.rollout import final_check, starting
 from litefs_django.deploy.rollout.rebuilding import refuse_unless_new_site
 from litefs_django.deploy.rollout.switching import Switch, can_forward_page
 from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.model.world import pack
 
 
 @pytest.mark.parametrize(
@@ -142,25 +141,6 @@ def test_only_a_new_site_starts_without_its_backup() -> None:
         refuse_unless_new_site(cluster, "file:///typo")
 
 
-def test_each_problem_is_listed_once() -> None:
-    cluster = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock())
-    assert cluster.list_problems() == "- No node is running."
-    cluster.status = from_json(Status, {"problems": [{"message": "Old."}]})
-    assert cluster.list_problems("Outside.", "Old.") == "- Old.\n- Outside."
-
-
-@pytest.mark.parametrize("rules", [[Rule.NODE_DOWN, Rule.VOTER_UNREACHABLE, Rule.NO_STANDBY], [Rule.VOTER_UNREACHABLE]])
-def test_a_dead_machine_is_one_problem_of_the_status(rules: list[Rule], monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, console = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock()), Mock()
-    cluster.absent = {Machine("web2", "root@b", is_witness=len(rules) == 1): Unreachable("No route.")}
-    running = Mock(**{"ask.return_value": "", "read_release.return_value.workers": [], "facts.stored": []})
-    running.read_status.return_value = Status(problems=[rule.problem("Down.", "web2") for rule in rules])
-    monkeypatch.setattr(status, "connect_to_deployed", lambda cluster: [running])
-    monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_: ([], []))
-    assert status.show_status(cluster, console, is_brief=True) == 1
-    assert console.note.call_args.args[0].count("\n- ") == 1
-
-
 def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, console = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock()), MagicMock()
     cluster.status = Status(problems=[Rule.OVERLOADED.problem("It is overloaded.")])
@@ -168,9 +148,9 @@ def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(cluster, "mark_as_done", Mock())
     monkeypatch.setattr(final_check, "open_to_visitors", Mock())
     monkeypatch.setattr("litefs_django.deploy.rollout.written_files.clean", lambda *_: [])
-    monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_, **options: ([], []))
+    monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_, **options: Report([], []))
     monkeypatch.setattr(final_check, "_OLD_CONNECTIONS", 0)
-    final_check.finish(cluster, console, Mock(workers=[], other_domains=[]))
+    final_check.finish(cluster, console, pack("A", ("web1",)))
     assert console.warn_once.call_args.args[0].startswith("It is overloaded.\n  Fix (overloaded): ")
     assert console.note.call_args.args[0] == "Healthy, except for the overload."
 
@@ -180,10 +160,10 @@ def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: p
     milliseconds = re.findall(r"keepalive (\d+)ms", caddyfile.partition("(to_server)")[2])[0]
     steps = MagicMock()
     steps.time.monotonic.return_value = 0
-    steps.health.visit_site.return_value = ([], [])
-    for name in ("time", "health", "written_files", "open_to_visitors", "settle", "wait_for_records"):
+    steps.health.visit_site.return_value = Report([], [])
+    for name in ("time", "health", "written_files", "open_to_visitors", "settle", "wait_for_records", "_report"):
         monkeypatch.setattr(final_check, name, getattr(steps, name))
-    final_check.finish(MagicMock(list_problems=Mock(return_value="")), MagicMock(), MagicMock())
+    final_check.finish(MagicMock(), MagicMock(), MagicMock())
     order = [call[0] for call in steps.mock_calls]
     assert order.index("time.sleep") < order.index("health.visit_site")
     assert steps.time.sleep.call_args.args[0] > int(milliseconds) / 1000

@@ -17,7 +17,7 @@ from typing import IO, Any
 import pytest
 
 from litefs_django._litefs.system import waiting
-from litefs_django.deploy.commands import dispatch, interruption, shipping
+from litefs_django.deploy.commands import dispatch, interruption, shipping, status
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.fix import Fix
@@ -51,6 +51,9 @@ class _AtOnce:
         except DeployError as error:
             self._error = error
 
+    def done(self) -> bool:
+        return True
+
     def result(self, timeout: float | None = None) -> Any:
         if self._error:
             raise self._error
@@ -82,13 +85,14 @@ class Owner:
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
         monkeypatch.setattr(shipping, "run_prechecks", lambda site, stack, **_: self._check(site, stack, self._code))
         monkeypatch.setattr(shipping.key_copy, "needs_copy", lambda *arguments, **options: False)
-        monkeypatch.setattr(cluster, "wait", lambda futures: None)
-        monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
+        for module in (cluster, status):
+            monkeypatch.setattr(module, "wait", lambda futures, **options: None)
+        monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: health.Report([], []))
         monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
         monkeypatch.setattr(preflight, "check_firewalls", lambda cluster: None)
         monkeypatch.setattr(preflight, "_check_domains", lambda cluster, warn: None)
         monkeypatch.setattr(Console, "step", lambda *arguments: nullcontext())
-        monkeypatch.setattr(Console, "note", lambda _, text: self._lines.append(text))
+        monkeypatch.setattr(Console, "_write", lambda _, text: self._lines.append(text))
         monkeypatch.setattr(Machine, "resolve", lambda machine: machine.destination)
         monkeypatch.setattr(Machine, "lock", lambda machine, token, **options: self._lock(machine, token))
         monkeypatch.setattr(Machine, "call", lambda *arguments, **options: self._call(*arguments, **options))

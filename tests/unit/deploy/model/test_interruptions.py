@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.console import Console
 from tests.support.variants import slow
 from tests.unit.deploy.model.owner import Owner
@@ -136,16 +135,14 @@ def needs_no_intent(owner: Owner, world: World, start: World, command: str, aliv
         for name, disk in (start := copy(start)).disks.items():
             disk.is_updated = world.disks[name].is_updated
         return world.outcome(alive) == start.outcome(alive)
-    return command == "resync web1" and "web1 is down" in owner.run(world, "status")[1]
+    return command == "resync web1" and "stopped on web1" in owner.run(world, "status")[1]
 
 
 def catch_up(owner: Owner, world: World, name: str, command: str) -> bool:
     """Follow the advice for a machine that has missed this command. Return True if it then serves the others' code."""
     deployed = code_of(world.disks[world.primary].current)
-    named = re.search(r"`litefs_deploy (.*?)`", Rule.RELEASE_OUTDATED.problem("", name).hint)
-    code, output = owner.run(world, named[1] if named else command)
-    if code and "has missed" in output:
-        owner.run(world, "rollback" if "use `litefs_deploy rollback`" in output else deployed)
+    finish = advice(owner, world)
+    owner.run(world, f"restart {name}" if finish is None else finish or command)
     return (code_of(world.disks[name].current), world.server(name)) == (deployed, "serving")
 
 

@@ -322,7 +322,8 @@ class World:
             | {"positions": positions if it in peers else {}}
             for it in manifest(self.disks[name].started)["nodes"]
         ]
-        problems = [{"message": f"{it['name']} is down.", "id": "node-down"} for it in nodes if not it["answers"]]
+        down = [it["name"] for it in nodes if not it["answers"]]
+        problems = [{"message": f"{it} is down.", "id": "node-down", "node": it} for it in down]
         voters = {it: it in peers for it in sorted(self.members)}
         return {"nodes": nodes, "lease": {"voters": voters, "votes": True}, "alone_since": None, "problems": problems}
 
