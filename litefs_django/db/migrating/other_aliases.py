@@ -5,17 +5,14 @@ Django runs a RunPython once for each database, but `Model.objects` writes to th
 - The *alias* is the database that is being migrated. The *target* is the one that a statement uses.
 - The *rivals* are the other databases that also run the operation.
 - The code *knows its alias* once it has used `schema_editor.connection`. Until then, it does the same for each rival.
-- A *probe* is an additional call of the code, for a rival. It ends before the first statement, or the first effect that
-  `effects.py` sees. It repeats all other effects, such as sending on a connection that is already open.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, NamedTuple, NoReturn
 
 from django.conf import settings
@@ -26,7 +23,7 @@ from django.db.migrations.operations.base import Operation
 
 from litefs_django import conf
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django.db.migrating.effects import watching_effects
+from litefs_django.db.migrating.changed_files import watching_files
 from litefs_django.db.migrating.statements import Statement, StatementWatch
 
 _UPDATE_OR_DELETE = re.compile(r"\s*(UPDATE|DELETE)\b(?!.*\bRETURNING\b)", re.IGNORECASE | re.DOTALL)
@@ -44,52 +41,11 @@ class RepeatedMigration(LiteFSError):
     has_written = True  # False if the operation has left no change
 
 
-class _Acted(BaseException):
-    """Ends a probe. The site's `except Exception` does not catch it."""
-
-
 class _Failure(NamedTuple):
     """The error of a statement that does not fit the tables of its target."""
 
     target: str
     error: DatabaseError
-
-
-class _Probes:
-    """Finds out if the operation is *idle* for a rival: its run returns without a statement or a watched effect."""
-
-    def __init__(self, run: Run, watch: StatementWatch) -> None:
-        self._run = run
-        self._watch = watch
-        self._is_idle: dict[str, bool] = {}
-        # The rival whose probe runs now.
-        self.current: str | None = None
-
-    def was_idle(self, rival: str) -> bool:
-        """Return True if an earlier probe has found the rival idle."""
-        return self._is_idle.get(rival, False)
-
-    def probe(self, rival: str) -> bool:
-        """Return True if the rival is idle. Call its code only the first time."""
-        if rival not in self._is_idle:
-            self.current = rival
-            # Code is not idle if it fails, or if it has caught _Acted. In the second case, False is stored already.
-            with suppress(_Acted, Exception), self._watch.nested():
-                self._run(connections[rival].schema_editor())
-                self._is_idle.setdefault(rival, True)
-            self.current = None
-        return self._is_idle.setdefault(rival, False)
-
-    def record_action(self) -> None:
-        """Record that the code of the running probe has tried to act."""
-        assert self.current is not None
-        self._is_idle[self.current] = False
-
-    def end_if_running(self) -> None:
-        """Call this before each statement and each watched effect."""
-        if self.current is not None:
-            self.record_action()
-            raise _Acted
 
 
 class AliasGuard:
@@ -100,9 +56,7 @@ class AliasGuard:
         self._parts = parts
         self._run = run
         self._alias = alias
-        self._thread = threading.current_thread()
         self._watch = StatementWatch(self._execute, self._permit_direct_write)
-        self._probes = _Probes(run, self._watch)
         self._rivals = _find_rivals(alias, migration.app_label, parts)
 
         # The rest records what the site's code has done so far.
@@ -129,7 +83,7 @@ class AliasGuard:
             return
         cause = None
         try:
-            with self._observing(schema_editor), self._watch.watching(), watching_effects(self._check_effect):
+            with self._observing(schema_editor), self._watch.watching(), watching_files(self._check_file):
                 self._run(schema_editor)
         except Exception as error:
             if self._last_failure is not None and self._last_failure.error is error:
@@ -163,18 +117,14 @@ class AliasGuard:
         finally:
             schema_editor.__class__ = original
 
-    def _check_effect(self, file: str | None) -> None:
+    def _check_file(self, file: str) -> None:
         """Let code that does not know its alias change an existing file only in the run for `default`."""
-        self._probes.end_if_running()
-        if file is None:
-            return
         if self._alias != DEFAULT_DB_ALIAS and not self._knows_alias:
             self._refused_file = file
             raise RepeatedMigration(f"This call would change the file {file}.")
         self._has_written = True
 
     def _execute(self, statement: Statement) -> Any:
-        self._probes.end_if_running()
         target = statement.connection.alias
         try:
             return self._write(statement) if statement.may_write else statement.execute()
@@ -192,17 +142,12 @@ class AliasGuard:
         if table and any(cache.get("LOCATION") == table for cache in settings.CACHES.values()):
             return statement.execute()
         if self._may_repeat(target, table):
-            is_only_run = self._probe_rivals(target)
-            if not is_only_run:
-                return self._execute_if_harmless(statement)
+            return self._execute_if_harmless(statement)
         self._has_written = True
         return statement.execute()
 
     def _permit_direct_write(self, target: str) -> bool:
-        """Decide on a write that bypasses Django's cursors. SQLite is compiling it, so no probe can run now."""
-        if self._probes.current is not None:
-            self._probes.record_action()
-            return False
+        """Decide on a write that bypasses Django's cursors."""
         if self._may_repeat(target, table=None):
             self._refused_target = target
             return False
@@ -217,25 +162,10 @@ class AliasGuard:
             return False
         if not self._knows_alias:
             return True
-        if all(self._probes.was_idle(rival) for rival in self._rivals_for(target)):
-            return False
         is_repeatable = all(getattr(part, "hints", {}).get("litefs_repeatable") is True for part in self._parts)
         # The rows of all databases share one storage.
         is_upload = table is not None and table.startswith("litefs_files_")
         return not (is_repeatable or is_upload)
-
-    def _rivals_for(self, target: str) -> list[str]:
-        """Return the aliases whose runs could repeat this write.
-
-        A plain `migrate` has priority: the other runs are stopped themselves, except the target's own.
-        """
-        return [target] if self._alias == DEFAULT_DB_ALIAS else self._rivals
-
-    def _probe_rivals(self, target: str) -> bool:
-        """Return True if probes show that the code does nothing in its runs for the other databases."""
-        if not self._knows_alias or threading.current_thread() is not self._thread:
-            return False
-        return all(self._probes.probe(rival) for rival in self._rivals_for(target))
 
     def _execute_if_harmless(self, statement: Statement) -> Any:
         """Allow a statement that finds no row to change. Raise RepeatedMigration for any other."""
@@ -256,20 +186,19 @@ class AliasGuard:
     def _as_error(self) -> RepeatedMigration:
         refused = self._refused_target
         rival = refused if refused is not None and refused in self._rivals else self._rivals[0]
-        # The advice keeps the operation for `default` if possible. `default` comes first among the rivals.
-        if self._alias == DEFAULT_DB_ALIAS:
-            needed = self._alias
-            needless = rival
-        else:
-            needed = self._rivals[0]
-            needless = self._alias
+        # The advice keeps the operation for `default` if possible.
+        needless = rival if self._alias == DEFAULT_DB_ALIAS else self._alias
         target = f"the file {self._refused_file}" if refused is None else f"database {refused!r}"
+        fix = "let the code write only to schema_editor.connection.alias"
+        # The target's own run may write to it. So may that for `default`, if the target has none.
+        writer = refused if refused in self._rivals else DEFAULT_DB_ALIAS
+        if writer in self._rivals:
+            fix += f", or change {target} only if that alias is {writer!r}"
         error = RepeatedMigration(
             f"Migration {self._migration} was stopped, because it could change {target} twice. It "
             f"runs for {self._alias!r} and for {rival!r}, and its code uses {target} while {self._alias!r} is "
             f"migrated. If {needless!r} needs no tables of the app {self._migration.app_label!r}, let allow_migrate() "
-            "of a router in DATABASE_ROUTERS return False for that database and app. Otherwise, let the code write "
-            f"only to schema_editor.connection.alias, or return at once unless that alias is {needed!r}."
+            f"of a router in DATABASE_ROUTERS return False for that database and app. Otherwise, {fix}."
         )
         error.has_written = self._has_written
         return error

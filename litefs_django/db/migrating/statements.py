@@ -52,17 +52,6 @@ class StatementWatch:
             self._undo.callback(connection_created.disconnect, self._add)
             yield
 
-    @contextmanager
-    def nested(self) -> Iterator[None]:
-        """Let `execute` call other code, which leaves no mark on the open transactions if it is interrupted."""
-        with ExitStack() as stack:
-            stack.callback(setattr, self._state, "is_executing", True)
-            for connection in connections.all(initialized_only=True):
-                stack.callback(setattr, connection, "needs_rollback", connection.needs_rollback)
-                stack.callback(setattr, connection, "run_on_commit", list(connection.run_on_commit))
-            self._state.is_executing = False
-            yield
-
     def _add(self, connection: Any, **kwargs: Any) -> None:
         if self._wrap not in connection.execute_wrappers:
             # First, because connection.execute_wrapper() removes the last one when its block ends.

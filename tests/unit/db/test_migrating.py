@@ -223,6 +223,9 @@ def test_a_migration_in_a_zip_file(shop: MigratingSite) -> None:
 def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> None:
     shop = MigratingSite(tmp_path, aliases=("default", "other"))
     shop.sql("CREATE TABLE shop_item AS SELECT 5 AS price", "other")
+    router = "class Router:\n    allow_migrate = lambda self, db, app, **hints: db == 'default'\n"
+    with (shop.path / "site_settings.py").open("a") as file:
+        file.write(f"{router}DATABASE_ROUTERS = [Router()]\n")
     code = """
         def change(apps, editor):
             from django.db import connections

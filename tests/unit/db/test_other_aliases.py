@@ -139,7 +139,15 @@ def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
 def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str) -> None:
     shop.migrate()
     both = f"{UPDATE}, items.using('other').update(price=CENTS)"
-    write(shop, f"if editor.connection.alias != {only!r}: return\nwith transaction.atomic(): {both}")
+    body = f"if editor.connection.alias != {only!r}: return\nwith transaction.atomic(): {both}"
+    write(shop, body)
+    target = "other" if only == "default" else "default"
+    assert f"change database {target!r} only if that alias is {target!r}." in shop.migrate_and_fail()
+    assert prices(shop) == [5, 5]
+
+    shop.sql("DELETE FROM django_migrations WHERE name = '0002'", target)
+    configure(shop, ROUTER.replace('db == "default"', 'db == hints.get("only", db)'))
+    write(shop, body, f"m.RunPython(change, hints={{'only': {only!r}}})")
     shop.migrate()
     assert prices(shop) == [500, 500]
 
@@ -228,23 +236,17 @@ def test_files_that_each_run_may_change(shop: MigratingSite) -> None:
     assert (shop.path / "last").read_text() == "other"
 
 
-@pytest.mark.parametrize("effect", ["print(file=open('calls', 'a'), flush=True)", "os.system('echo >> calls')"])
-def test_a_probe_has_no_effect(shop: MigratingSite, effect: str) -> None:
-    write(shop, f"if editor.connection.alias == 'default': {effect}\nelse: {UPDATE}")
-    shop.migrate_and_fail()
-    assert (shop.path / "calls").read_text() == "\n"
-
-
-def test_a_probe_repeats_a_write_to_an_open_file(shop: MigratingSite) -> None:
-    """DESIGN.md and the manual state this limit."""
+def test_the_code_is_called_once_for_each_database(shop: MigratingSite) -> None:
+    """An open file stands for a connection to a queue: Python reports neither use."""
     lines = [
-        f"if editor.connection.alias != 'default': return {UPDATE}",
         "if not hasattr(change, 'calls'): change.calls = open('calls', 'a')",
-        "print(file=change.calls, flush=True)",
+        "print(editor.connection.alias, file=change.calls, flush=True)",
+        f"if editor.connection.alias != 'default': {UPDATE}",
     ]
     write(shop, "\n".join(lines))
-    shop.migrate()
-    assert (shop.path / "calls").read_text() == "\n\n"
+    assert f"{STOPPED} 'default' twice" in shop.migrate_and_fail()
+    assert (shop.path / "calls").read_text().split() == ["default", "other"]
+    assert prices(shop) == [5, 5]
 
 
 def test_a_trial_still_refuses_to_attach_a_real_file(shop: MigratingSite) -> None:

@@ -1,4 +1,4 @@
-"""Intercepts what the code of this thread does outside of the databases, through Python's audit events."""
+"""Intercepts this thread's changes of existing files, through Python's audit events."""
 
 from __future__ import annotations
 
@@ -19,13 +19,8 @@ _EVENTS = {
     "os.rename": 2,
     "os.truncate": 1,
     "shutil.rmtree": 1,
-    "os.posix_spawn": 0,
-    "os.system": 0,
-    "socket.connect": 0,
-    "sqlite3.connect": 0,
-    "subprocess.Popen": 0,
 }
-# The effects of these modules are not the site's data.
+# The files of these modules are not the site's data.
 _IGNORED = (
     "logging.",
     "loguru.",
@@ -36,16 +31,13 @@ _IGNORED = (
 )
 
 
-# Gets the name and the arguments of each of the _EVENTS during `watching_effects`.
-_listener: ContextVar[Callable[[str, tuple[Any, ...]], None] | None] = ContextVar("effect_listener", default=None)
+# Gets the name and the arguments of each of the _EVENTS during `watching_files`.
+_listener: ContextVar[Callable[[str, tuple[Any, ...]], None] | None] = ContextVar("file_listener", default=None)
 
 
 @contextmanager
-def watching_effects(check: Callable[[str | None], None]) -> Iterator[None]:
-    """Call `check` before each effect of the block, which an exception prevents.
-
-    The argument is the file that will change, if it existed before the block. Otherwise, it is None.
-    """
+def watching_files(check: Callable[[str], None]) -> Iterator[None]:
+    """Call `check` before the block changes a file that it has not created. An exception prevents the change."""
     created: set[str] = set()
 
     def notice(event: str, arguments: tuple[Any, ...]) -> None:
@@ -59,7 +51,8 @@ def watching_effects(check: Callable[[str | None], None]) -> Iterator[None]:
         created.update(path for path in paths if not os.path.lexists(path))
         can_change = os.path.exists if event in ("os.rename", "shutil.rmtree") else os.path.isfile
         changed = [path for path in paths if path not in created and can_change(path)]
-        check(changed[0] if changed else None)
+        if changed:
+            check(changed[0])
 
     _install_hook()
     token = _listener.set(notice)
@@ -84,9 +77,9 @@ def _install_hook() -> None:
 
 
 def _is_ignored() -> bool:
-    """Return True if one of the _IGNORED modules causes the effect.
+    """Return True if one of the _IGNORED modules changes the file.
 
-    An audit event does not name its cause, so look at the callers, up to the migration or the probe that has called it.
+    An audit event does not name its cause, so look at the callers, up to the migration.
     """
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = f"{frame.f_globals.get('__name__')}."
