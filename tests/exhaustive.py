@@ -95,7 +95,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_three_machines.py", "test_untried.py", "test_leaving.py", without=(REPLACEMENTS,)),
     ],
     "machines: interruptions and a large database": [
-        on_machines("test_interruptions.py", "test_large.py"),
+        on_machines("test_interruptions.py", "test_large.py", "test_rehearsed_pages.py"),
     ],
     "machines: upgrades and installing": [
         on_machines("test_upgrade.py", "test_installing.py", without=(STOPPED_UPGRADES,)),

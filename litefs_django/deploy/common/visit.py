@@ -201,7 +201,6 @@ class Visit:
         self._checks_asset = checks_asset
         self._cookies: dict[str, str] = {}
         self._found = Findings()
-        self.flawed_urls: dict[str, str] = {}  # the page or the asset of a flaw, by the flaw's key
 
     def check(self, path: str) -> Findings:
         """Load the page with its assets from the first domain, and the page alone from the others."""
@@ -240,7 +239,6 @@ class Visit:
             found.warnings.append(f"{path} redirects to {urlsplit(url).netloc}, which was not checked.")
         elif flaw := _page_flaw(url, page):
             found.flaws[domain] = flaw
-            self.flawed_urls[domain] = url
             found.is_down = page.status != 404
         elif page.status in _REFUSALS:
             found.warnings.append(f"{url} {page}, so no page was checked. Name a public one in {_CHECK_PATH}.")
@@ -290,7 +288,6 @@ class Visit:
                 # The same file must have the same key in the old release.
                 key = _VERSION.sub("", asset)
                 self._found.flaws[key] = text
-                self.flawed_urls[key] = asset
                 continue
             self._found.warnings.append(text)
             if response and response.status == 403:

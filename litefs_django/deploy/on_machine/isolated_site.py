@@ -11,15 +11,20 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
+from django.conf import settings
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.common.visit import Get
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
-from litefs_django.deploy.on_machine.trial import Page, try_server
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation, Refusal
+from litefs_django.deploy.on_machine import admin_visit
+from litefs_django.deploy.on_machine.trial import Page, check_page, running_server
 
 _PATIENCE = 60.0  # seconds after which a refusal ends a command, which may be waiting for a service in a loop
 _POLL_INTERVAL = 0.05
@@ -32,7 +37,7 @@ class NeedsOnlineSettings(Exception):
 class IsolatedSite:
     """The site on the copies in the directory `databases`.
 
-    Call `migrate` first, and then `find_flaws`, which depends on its result. Both may raise NeedsOnlineSettings.
+    If migrations are pending, call `migrate` first. Each public method may raise NeedsOnlineSettings.
     """
 
     def __init__(self, databases: Path, temporary: Path, *, has_online_settings: bool) -> None:
@@ -40,7 +45,8 @@ class IsolatedSite:
         self._isolation = Isolation(temporary, [databases], has_online_settings=has_online_settings)
         self._variables = layout.offline_variables(databases) | self._isolation.variables() | {layout.REHEARSAL: "1"}
         self.untried: list[str] = []  # a sentence for each step without a valid result
-        self.is_migrated = False  # all migrations have run, perhaps with a refusal that they have caught
+        self.is_migrated = True  # no migration is left, but one may have caught a refusal
+        self._has_untried_migration = False
 
     def migrate(self) -> None:
         """Migrate the copies. Raise DeployError if the migrations fail for a reason of their own."""
@@ -51,6 +57,7 @@ class IsolatedSite:
             if refusal.migration:
                 reasons.setdefault(refusal.migration, refusal.reason)
         self.untried += [f"{name} was not tried, because {reason}." for name, reason in reasons.items()]
+        self._has_untried_migration = bool(reasons)
         if self.is_migrated:
             return
         if reasons:
@@ -67,29 +74,88 @@ class IsolatedSite:
         raise DeployError("The migrations fail on a copy of the database.")
 
     def find_flaws(self, page: Page) -> dict[str, str]:
-        """Request the page, and return its flaws. Raise DeployError if it fails for a reason of its own."""
-        if not self.is_migrated:
-            return {}
-        refusals_before = len(self._isolation.refusals())
+        """Request the page and the admin, and return the page's flaws. Raise DeployError for a fault of the site."""
+        with self._serving(page) as get:
+            if get is None:
+                return {}
+            flaws = self._attempt(f"the page {page.path}", partial(check_page, get, page))
+            self._refuse_faults(get, page, is_page_tried=True)
+            return flaws
+
+    def visit(self, page: Page, *, is_page_tried: bool) -> None:
+        """Request the page and the admin. Raise DeployError for a fault of the site."""
+        with self._serving(page) as get:
+            if get is not None:
+                self._refuse_faults(get, page, is_page_tried=is_page_tried)
+
+    @contextmanager
+    def _serving(self, page: Page) -> Iterator[Get | None]:
+        """Run the server. Yield None if the isolation has prevented the migrations or its start."""
+        known = len(self._isolation.refusals())  # the migrations have survived these
+        with ExitStack() as stack:
+            try:
+                get = stack.enter_context(running_server(page, self._variables)) if self.is_migrated else None
+            except DeployError:
+                self._rule_out_settings()
+                excuse = self._find_excuse(self._isolation.refusals()[known:])
+                if excuse is None:
+                    raise
+                self.untried.append(f"the pages were not tried, because at the server's start {excuse}.")
+                get = None
+            yield get
+
+    def _refuse_faults(self, get: Get, page: Page, *, is_page_tried: bool) -> None:
+        """Visit the page and the admin, without and with a login. Raise DeployError with all faults.
+
+        With `is_page_tried`, another step judges the page that visitors get.
+        """
+        if not page.path or admin_visit.CHECK in settings.SILENCED_SYSTEM_CHECKS:
+            return
+        paths = [path for path in admin_visit.admin_paths() if path != page.path]
+        if not is_page_tried or not admin_visit.find_faults(get, page, "a visitor"):
+            paths.insert(0, page.path)
+        visitors = {"a visitor": get}
+        faults: dict[str, str] = {}
+        if admin_visit.has_login():
+            if superuser := admin_visit.log_in(get, page.domain):
+                visitors["a superuser"] = superuser
+                faults = {text: text for text in admin_visit.find_cookie_faults(page.domain)}
+            else:
+                self.untried.append("the login was not tried, because no superuser could be created and logged in.")
+        for role, get_as in visitors.items():
+            for path in paths:
+                step = partial(admin_visit.find_faults, get_as, page._replace(path=path), role)
+                faults |= self._attempt(f"the page {path}", step)
+        if faults:
+            listed = "".join(f"\n- {text}" for text in faults.values())
+            raise DeployError(
+                f"({admin_visit.CHECK}) The release fails on a copy of the database:{listed}\nCorrect the site. To "
+                f'deploy it as it is, add "{admin_visit.CHECK}" to SILENCED_SYSTEM_CHECKS in {layout.SETTINGS_FILE}.'
+            )
+
+    def _attempt(self, subject: str, step: Callable[[], dict[str, str]]) -> dict[str, str]:
+        """Return the flaws that `step` finds, or raise its error, unless the isolation may have caused them."""
+        before = len(self._isolation.attempts())
         try:
-            flaws = try_server(page, self._variables)
+            flaws = step()
         except DeployError:
-            excuse = self._find_excuse(refusals_before)
+            excuse = self._find_excuse(self._isolation.attempts()[before:])
             if excuse is None:
                 raise
         else:
-            excuse = self._find_excuse(refusals_before) if flaws else None
+            excuse = self._find_excuse(self._isolation.attempts()[before:]) if flaws else None
             if excuse is None:
                 return flaws
-        self.untried.append(f"the page {page.path} was not tried, because {excuse}.")
+        sentence = f"{subject} was not tried, because {excuse}."
+        if sentence not in self.untried:
+            self.untried.append(sentence)
         return {}
 
-    def _find_excuse(self, refusals_before: int) -> str | None:
-        """Return how the isolation may have caused the page's failure, or None."""
-        new_refusals = self._isolation.refusals()[refusals_before:]
+    def _find_excuse(self, new_refusals: list[Refusal]) -> str | None:
+        """Return how the isolation may have caused a failure, or None."""
         if new_refusals:
             return new_refusals[-1].reason
-        if self.untried:
+        if self._has_untried_migration:
             return "it may need the result of that migration"
         self._rule_out_settings()
         return None

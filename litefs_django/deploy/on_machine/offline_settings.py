@@ -55,3 +55,6 @@ ONLINE_NAMES = {alias: database.get("NAME") for alias, database in _site["DATABA
 
 LITEFS = {"ENABLED": False}
 DATABASES = {alias: _as_offline(database) for alias, database in _site["DATABASES"].items()}
+
+if REHEARSAL in os.environ:
+    MIDDLEWARE = ["litefs_django.deploy.on_machine.admin_visit.login_middleware", *_site.get("MIDDLEWARE", ())]

@@ -1,4 +1,4 @@
-"""Runs a release's migrations on a copy of the databases, and estimates their time and disk space on LiteFS."""
+"""Migrates and visits a release on a copy of the databases. Estimates the migrations' time and space on LiteFS."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import sqlite3
 import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from django.conf import settings
 from django.db import DatabaseError, connections
 from django.db.migrations import Migration
 
@@ -21,9 +23,11 @@ from litefs_django._litefs.databases.wal import commit_sizes
 from litefs_django.db.handed_out.carrying import carry_ids_over
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root.worker_check import read_process
-from litefs_django.deploy.on_machine import copies, migrations
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine import admin_visit, copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
+from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
 
 T = TypeVar("T")
@@ -37,6 +41,7 @@ _SAMPLES = 2000  # requests, to measure their time
 _STARTS = 6
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 _FEW_PAGES = 100  # a larger commit does more than record a migration
+_SMALL = 10 << 20  # bytes of databases whose copy causes no noticeable delay
 _SCHEMA = "SELECT sql FROM sqlite_master"
 
 
@@ -76,8 +81,36 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     start_seconds = _age()
     if not _pending_by_alias():
         return {"names": [], "flaws": {}, "pause": _restart_seconds(start_seconds)}
-    export = partial(copies.export, _DIRECTORY, is_checked=False)
-    return _run_isolated(partial(_rehearse, export, Page(Path(release), domain, path), start_seconds))
+    return _run_isolated(partial(_rehearse, _export, Page(Path(release), domain, path), start_seconds))
+
+
+def rehearse_first(release: str, domain: str, path: str) -> list[str]:
+    """Migrate and visit a copy of a new site's databases. Return what is untried."""
+    return visit_copy(Page(Path(release), domain, path), must_migrate=bool(_pending_by_alias()))
+
+
+def visit_copy(page: Page, *, must_migrate: bool = False, trial: Future[Any] | None = None) -> list[str]:
+    """Request the page and the admin on a copy, without measuring. Return what is untried.
+
+    Large databases are copied only if the site fails on a sample of them. `trial` requests the page meanwhile.
+    """
+    if admin_visit.CHECK in settings.SILENCED_SYSTEM_CHECKS:
+        return []
+
+    def visit(copy: Callable[[], object], site: IsolatedSite) -> list[str]:
+        copy()
+        if must_migrate:
+            site.migrate()
+        site.visit(page, is_page_tried=trial is not None)
+        return site.untried
+
+    sizes = copies.sizes()
+    if sum(sizes[alias][0] for alias in copies.names()) > _SMALL:
+        with suppress(DeployError):  # the site may need a row that the sample lacks
+            return _run_isolated(partial(visit, _write_samples))
+        if trial is not None:
+            trial.result()  # its error makes the copy unnecessary
+    return _run_isolated(partial(visit, _export))
 
 
 def rehearse_exported(release: str, domain: str, path: str) -> dict[str, Any]:
@@ -148,6 +181,16 @@ def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
     with suppress(NeedsOnlineSettings):
         return attempt(has_online_settings=False)
     return attempt(has_online_settings=True)
+
+
+def _export() -> None:
+    copies.export(_DIRECTORY, is_checked=False)
+
+
+def _write_samples() -> None:
+    _DIRECTORY.mkdir(mode=0o700)
+    for alias, name in copies.names().items():
+        write_sample(connections[alias], _DIRECTORY / name)
 
 
 def _copy_exported() -> None:
@@ -257,8 +300,8 @@ def _request_time() -> float:
     """Return the seconds of a request to the mount, or 0 in a process that uses the exported databases."""
     if not conf.is_enabled():
         return 0.0
-    settings = conf.read()
-    path = settings.mount_path / settings.databases[0].name
+    litefs = conf.read()
+    path = litefs.mount_path / litefs.databases[0].name
     began = time.monotonic()
     for _ in range(_SAMPLES):
         _size(path)

@@ -16,14 +16,22 @@ from django.db import OperationalError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
+from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.db.evidence import confirmed_reads
+from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, migrations, moved_uploads
 from litefs_django.deploy.on_machine.migrations import plan_way_back
-from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_exported, rehearse_restored
+from litefs_django.deploy.on_machine.rehearsal import (
+    rehearse,
+    rehearse_exported,
+    rehearse_first,
+    rehearse_restored,
+    visit_copy,
+)
 from litefs_django.deploy.on_machine.restore_tasks import check_undo, restore_copies
 from litefs_django.deploy.on_machine.restored_data import inspect_restored, record_key
 from litefs_django.deploy.on_machine.sharing import mount_shared
@@ -43,8 +51,11 @@ def certificates() -> list[str]:
     return [identity.key_and_certificate, identity.authorities]
 
 
-def trial(release: str, domain: str, path: str) -> dict[str, Any]:
-    """Check this machine, and start the server. Return how the databases here compare with the migrations."""
+def trial(release: str, domain: str, path: str, visits_admin: bool = False) -> dict[str, Any]:
+    """Check this machine, and start the server. Return how the databases here compare with the migrations.
+
+    With `visits_admin`, also visit a copy, unless that is left to the rehearsal of new migrations.
+    """
     messages = [*run_checks(), *run_checks(tags=["litefs_machine", "litefs_binary"], include_deployment_checks=True)]
     errors = check_texts(message for message in messages if message.is_serious())
     if errors:
@@ -62,14 +73,21 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
             pass
         connections.close_all()
     flaws = {}
+    untried = []
     if not conf.read().cluster.this_node.is_witness:
         # The page may need the new tables. In that case, the rehearsal requests it.
         page = Page(Path(release), domain, path if has_all_migrations else None)
-        flaws = try_server(page, variables={})
+        server = run_in_thread(lambda: try_server(page))
+        try:
+            if visits_admin and page.path:
+                untried = visit_copy(page, trial=server)
+        finally:
+            flaws = server.result()  # an error on the real data comes first
     return {
         "is_migrated": has_all_migrations,
         "has_later_migrations": has_later_migrations,
         "flaws": flaws,
+        "untried": untried,
         "unshared": [asdict(files) for files in find_in_release(Path(release))],
     }
 
@@ -100,6 +118,19 @@ def databases_with_tables() -> list[str]:
         return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
 
 
+def drop_tables() -> None:
+    """Empty the databases, which a refused first deploy has filled."""
+    if layout.GENERATION.exists():
+        raise DeployError("A release has served these databases.")
+    for alias in databases_with_tables():
+        with connections[alias].schema_editor() as editor, connections[alias].cursor() as cursor:
+            # A virtual table has no root page. It comes first, because it drops the tables that store it.
+            cursor.execute("SELECT type, name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY rootpage")
+            for kind, name in cursor.fetchall():
+                if not name.startswith("sqlite_"):
+                    cursor.execute(f"DROP {kind} IF EXISTS {editor.quote_name(name)}")
+
+
 # Other versions call these functions by name, and with keyword arguments. So neither can be renamed.
 _ALL: list[Callable[..., object]] = [
     certificates,
@@ -112,6 +143,7 @@ _ALL: list[Callable[..., object]] = [
     copies.sizes,
     database_files,
     databases_with_tables,
+    drop_tables,
     inspect_restored,
     is_migrated,
     migrations.known_migrations,
@@ -122,6 +154,7 @@ _ALL: list[Callable[..., object]] = [
     record_key,
     rehearse,
     rehearse_exported,
+    rehearse_first,
     rehearse_restored,
     restore_copies,
     trial,

@@ -8,7 +8,8 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -35,12 +36,18 @@ class Page(NamedTuple):
     path: str | None
 
 
-def try_server(page: Page, variables: Mapping[str, str]) -> dict[str, str]:
-    """Start the release's server with these further variables, and return the flaws of the page.
+def try_server(page: Page) -> dict[str, str]:
+    """Start the release's server, and return the flaws of the page. Raise DeployError if either fails."""
+    with running_server(page, variables={}) as get:
+        return check_page(get, page)
+
+
+@contextmanager
+def running_server(page: Page, variables: Mapping[str, str]) -> Iterator[Get]:
+    """Start the release's server with these further variables, and yield a function that sends requests to it.
 
     Raise DeployError if the server fails, after it has printed its error.
     """
-    release, domain, path = page
     with tempfile.TemporaryDirectory() as directory:
         socket_path = Path(directory, "socket")
 
@@ -48,25 +55,27 @@ def try_server(page: Page, variables: Mapping[str, str]) -> dict[str, str]:
             headers = {**headers, "X-Forwarded-Proto": "https"}
             return fetch(lambda _: unix_socket.connect(socket_path, _TIMEOUT), url, headers)
 
-        def get_path(path: str) -> Response:
-            return get(f"https://{domain}{path}", {})
-
-        server = _start_server(release, socket_path, variables)
+        server = _start_server(page.release, socket_path, variables)
         try:
-            status = get_path("/litefs/liveness").status
+            status = get(f"https://{page.domain}/litefs/liveness", {}).status
             if not status:
                 raise DeployError("The server does not start.")
             if layout.REHEARSAL not in variables and status not in (200, 503):
                 raise DeployError("The server does not use LiteFSMiddleware. Does wsgi.py force other settings?")
-            if not path:
-                return {}
-            if problem := page_problem(get_path, domain, path):
-                raise DeployError(f"The server {problem}.")
-            domains = settings.LITEFS_DEPLOY["DOMAINS"]  # type: ignore[misc]
-            return find_flaws(get, release, domains, path)
+            yield get
         finally:
             server.terminate()
             server.wait()
+
+
+def check_page(get: Get, page: Page) -> dict[str, str]:
+    """Return the flaws of the page. Raise DeployError if the server fails on it."""
+    release, domain, path = page
+    if not path:
+        return {}
+    if problem := page_problem(lambda path: get(f"https://{domain}{path}", {}), domain, path):
+        raise DeployError(f"The server {problem}.")
+    return find_flaws(get, release, settings.LITEFS_DEPLOY["DOMAINS"], path)  # type: ignore[misc]
 
 
 def _start_server(release: Path, socket_path: Path, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
@@ -89,17 +98,13 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
 
     Other assets are skipped, because the site may have configured Caddy to serve them.
     """
-    prefix = settings.STATIC_URL or ""
-
-    def is_static(path: str) -> bool:
-        return bool(prefix.strip("/")) and path.startswith(prefix)
 
     def get_like_caddy(url: str, headers: Mapping[str, str]) -> Response:
         """Look for a static file on the disk first, like Caddy."""
         path = urlsplit(url).path
         if not is_static(path):
             return get(url, headers)
-        name = unquote(path.removeprefix(prefix))
+        name = unquote(path.removeprefix(settings.STATIC_URL or ""))
         roots = [release]
         if _HASH_IN_NAME.search(name):
             # A page from the site's cache still has the hashes of the running release.
@@ -109,6 +114,11 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
 
     found = Visit(get_like_caddy, domains, lambda path: is_static(path) or is_upload(path)).check(path)
     return found.flaws | found.refusals
+
+
+def is_static(path: str) -> bool:
+    prefix = settings.STATIC_URL or ""
+    return bool(prefix.strip("/")) and path.startswith(prefix)
 
 
 def is_upload(path: str) -> bool:

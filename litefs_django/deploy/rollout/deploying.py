@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError, NotServing
+from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
@@ -21,7 +23,14 @@ from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, check_upl
 from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
-from litefs_django.deploy.rollout.trying import Migrations, Trial, check_not_older, rehearse, try_release
+from litefs_django.deploy.rollout.trying import (
+    Migrations,
+    Trial,
+    check_not_older,
+    rehearse,
+    rehearse_first,
+    try_release,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,6 +63,7 @@ class Rollout:
         self._current = self._history.deployed  # the id of the deployed release; "" in a first deploy
         self._is_upgrade = self.cluster.is_too_old(self._current)
         self._had_data = any(machine.facts.has_data for machine in self.cluster.machines)  # before this deploy
+        self._starts_empty = False  # True if a first deploy has found no table on the machines
 
     def deploy(self) -> None:
         """Run the steps in order. Each one does nothing if this deploy does not need it."""
@@ -84,12 +94,15 @@ class Rollout:
             trial = Trial(trial.needs_rehearsal, self._stop_old_nodes_and_try())
         self._start_nodes(is_upgrade=must_stop_all)
         data = self.data if self._current else self._choose_first_data()
-        if data is not None:
-            with console.step(f"Copying {data}"):
-                data.copy_to(cluster, cluster.wait_for_primary(), release, self.archive.parent, console)
-        if not can_use_databases:
-            self._create_cache_table()
-            moves_uploads = self._must_move_uploads()
+        with self._emptying_after_refusal():
+            if data is not None:
+                with console.step(f"Copying {data}"):
+                    data.copy_to(cluster, cluster.wait_for_primary(), release, self.archive.parent, console)
+            if not can_use_databases:
+                self._create_cache_table()
+                moves_uploads = self._must_move_uploads()
+            if not self._current:
+                rehearse_first(cluster, console, without_page(release) if moves_uploads else release)
         self._rehearse_and_switch(running, trial, moves_uploads=moves_uploads)
 
         self._check_first_data(data)
@@ -201,6 +214,7 @@ class Rollout:
         if backup or self._had_data:
             filled_databases = cluster.wait_for_primary().task(self.release.id, "databases_with_tables")
         if not filled_databases:
+            self._starts_empty = True
             if backup:
                 rebuilding.refuse_unless_new_site(cluster, backup)
             if data is None:
@@ -215,6 +229,17 @@ class Rollout:
                 console.note(f"Skipped {data.uploads}: the backup has the site's uploads.")
                 return replace(data, uploads=None)
         return data
+
+    @contextmanager
+    def _emptying_after_refusal(self) -> Iterator[None]:
+        """Drop the tables that a refused first deploy has brought. The next one would keep them, and copy nothing."""
+        try:
+            yield
+        except DeployError as error:
+            if self._starts_empty and not isinstance(error, Unreachable):
+                with suppress(DeployError):  # the next deploy then says that it keeps the data
+                    self.cluster.wait_for_primary().task(self.release.id, "drop_tables")
+            raise
 
     def _rehearse_and_switch(self, running: list[Machine], trial: Trial, *, moves_uploads: bool) -> None:
         """Try the migrations on a copy, and switch. Roll back if the release does not serve."""

@@ -32,6 +32,7 @@ class _TrialResult:
     is_migrated: bool
     has_later_migrations: bool  # True if the databases have migrations that the release lacks
     flaws: dict[str, str]  # of the page
+    untried: Sequence[str] = ()  # sentences about what could not run in isolation
     unshared: tuple[dict[str, Any], ...] = ()
 
 
@@ -49,7 +50,10 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
 
     def try_on(machine: Machine) -> _TrialResult:
         path = release.check_path if can_forward or machine is cluster.primary else ""
-        return from_json(_TrialResult, machine.task(release.id, "trial", **page_arguments(release) | {"path": path}))
+        arguments = page_arguments(release) | {"path": path}
+        # A first deploy visits the admin later, when the machines have their data.
+        visits_admin = machine is cluster.primary and cluster.newest is not None
+        return from_json(_TrialResult, machine.task(release.id, "trial", **arguments, visits_admin=visits_admin))
 
     with console.step(f"Trying the release on {names(machines)}"):
         try:
@@ -58,6 +62,8 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
             raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
         if cluster.primary in found:  # a replica may have got its page from the primary's release
             health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
+    for result in found.values():
+        _warn(console, result.untried)
     if len(cluster.deploy.data_nodes) > 1:
         for unshared in health.read_unshared(result.unshared for result in found.values()):
             console.warn_once(unshared.describe(layout.SETTINGS_FILE))
@@ -154,9 +160,26 @@ def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serv
     return Migrations(found.names, found.aliases, holds)
 
 
-def _confirm(console: Console, warnings: Sequence[str]) -> None:
+def rehearse_first(cluster: Cluster, console: Console, release: Release) -> None:
+    """Try the migrations and the pages of a new site. Raise DeployError if they fail."""
+    primary = cluster.wait_for_primary()
+    with console.step("Trying the site on a copy of the database"):
+        try:
+            untried = primary.task(release.id, "rehearse_first", **page_arguments(release))
+        except Unreachable:
+            raise
+        except DeployError as error:
+            raise DeployError(f"{error}\n\nThe rehearsal has failed. Nothing was served.") from error
+    _warn(console, untried)
+
+
+def _warn(console: Console, warnings: Sequence[str]) -> None:
     for warning in warnings:
         console.note(f"Warning: {warning}")
+
+
+def _confirm(console: Console, warnings: Sequence[str]) -> None:
+    _warn(console, warnings)
     if warnings:
         console.confirm("Continue")
 
@@ -167,8 +190,7 @@ def report_rehearsal(cluster: Cluster, console: Console, release: Release, found
     if found.names:
         result = f"{found.seconds:.1f} s on the copy" if found.is_measured else "not tried"
         console.note(f"Migrations: {', '.join(found.names)} ({result})")
-    for sentence in found.untried:
-        console.note(f"Warning: {sentence}")
+    _warn(console, found.untried)
     if lost := found.lost_columns:
         verb = "would" if found.is_measured else "may"
         problem = (

@@ -364,8 +364,6 @@ def deploy_more_migrations(project: Project, machines: Machines) -> None:
 
 
 def deploy_without_stylesheet(project: Project) -> None:
-    # Only the trial on the machines is to find the mistake.
-    project.append("litefs_settings.py", 'SILENCED_SYSTEM_CHECKS = ["litefs_django.E113"]')
     project.append(URLS, "from django.http import HttpResponse")
     project.append(
         URLS, "urlpatterns[0] = path('', lambda _: HttpResponse('<link rel=stylesheet href=static/no.css>'))"

@@ -24,7 +24,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import isolated_site, rehearsal, tasks
 machine = pathlib.Path(settings.DATABASES["default"]["NAME"]).parent
 layout.EXPORTED, rehearsal._DIRECTORY = machine, machine.with_name("rehearsal")
-isolated_site.try_server = lambda *arguments: {{"page": "was requested"}}
+isolated_site.IsolatedSite.find_flaws = lambda *arguments: {{"page": "was requested"}}
 call_command("migrate", {app}verbosity=0)
 print(json.dumps([tasks.database_files(), rehearsal.rehearse_exported("", "site.test", "/")]))
 """

@@ -27,6 +27,7 @@ from django.conf import settings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, rehearsal
 settings.LITEFS_DEPLOY = {"DOMAINS": ["site.test"]}
+settings.MIDDLEWARE = []
 settings.DATABASES["default"]["NAME"] = ":memory:"
 os.environ.update(SECRET_KEY="k", LITEFS_SECRET="s" * 50, NODE="web1", LITEFS_STATIC_ROOT="static")
 copies.names = rehearsal.conf.databases = lambda: {"default": "db.sqlite3"}

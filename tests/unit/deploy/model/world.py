@@ -484,6 +484,7 @@ class World:
             "rehearse": {"flaws": {}, "names": pending, **costs},
             "read_state": {"applied": {"default": [[it] for it in self.applied]}, "has_backup": True} | _TIME_ZONE,
             "rehearse_exported": {"flaws": {}, "names": pending, **costs},
+            "rehearse_first": [],
             "rehearse_restored": [],
             "restore_copies": {"files": ["first", "second"], "lines": [], "moment": moment},
             "sizes": {"default": [1, 1]},
