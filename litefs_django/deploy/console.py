@@ -12,11 +12,14 @@ from django.core.management.base import OutputWrapper
 
 from litefs_django.deploy.errors import DeployError
 
+_NEEDS_CONSENT = "Stopped, because this can lose data. Confirm it in a terminal, or add --accept-data-loss."
+
 
 class Console:
     """The command's output and input. `note` is thread-safe. Unless `is_interactive`, the user has passed --noinput."""
 
     options: Sequence[str] = ()  # those that choose the deployment, for `command`
+    accepts_data_loss = False  # True if the user has passed --accept-data-loss
 
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
@@ -93,11 +96,27 @@ class Console:
         if self.is_interactive and not self.ask(question):
             raise DeployError("Canceled.")
 
+    def confirm_loss(self, question: str) -> None:
+        """Raise DeployError unless the user agrees, or has passed --accept-data-loss. --noinput is not enough."""
+        if self.accepts_data_loss:
+            self.note(f"{question}? Yes, by --accept-data-loss.")
+        else:
+            self._require_yes(question, f"{question}?\n{_NEEDS_CONSENT}")
+
     def insist(self, problem: str, question: str) -> None:
-        """Raise DeployError with the problem unless the user agrees. --noinput is not enough."""
+        """Raise DeployError with the problem unless the user agrees in a terminal. No option is enough."""
+        self._require_yes(f"{problem}\n{question}", problem)
+
+    def _require_yes(self, question: str, refusal: str) -> None:
+        """Raise DeployError unless the user agrees. `refusal` is its message if nobody can answer."""
         if not self.is_interactive:
-            raise DeployError(problem)
-        self.confirm(f"{problem}\n{question}")
+            raise DeployError(refusal)
+        try:
+            is_agreed = self.ask(question)
+        except DeployError:
+            raise DeployError(refusal) from None
+        if not is_agreed:
+            raise DeployError("Canceled.")
 
     def _read_answer(self, prompt: str) -> str:
         self._write(prompt, is_line_open=True)

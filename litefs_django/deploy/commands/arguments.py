@@ -40,12 +40,14 @@ class Subcommand(NamedTuple):
 
 _DRY_RUN = Option("--dry-run", "Print the plan, and change nothing.")
 _REPLACE_SECRETS = Option("--replace-secrets", "Let the command remove variables, revert them, or change SECRET_KEY.")
-_GOING_BACK = (_DRY_RUN, _REPLACE_SECRETS)
+_ACCEPT_DATA_LOSS = Option("--accept-data-loss", "Agree to a loss of data without a question. --noinput does not.")
+_GOING_BACK = (_DRY_RUN, _REPLACE_SECRETS, _ACCEPT_DATA_LOSS)
 # `remove` and `abandon-lost` take these too, because they deploy afterwards with --update-requirements.
 _DEPLOYING = (
     Option("--update-requirements", "Deploy with the newest versions that the requirements allow."),
     Option("--keep-serving", "Let the old release serve during the migrations, with the new tables."),
     _REPLACE_SECRETS,
+    _ACCEPT_DATA_LOSS,
 )
 _ON_NODE = Option("--node", "Use this node.", "NODE")
 _LOG_RANGE = (
@@ -64,8 +66,10 @@ _FILES = Value("paths", "PATH", "A file or a directory, relative to manage.py, l
 _NODES = Value("names", "NODE", _NODE.help, "+")
 _MOMENT = Value(
     "moment",
-    "TIME",
-    "In TIME_ZONE and in quotes, like '2026-12-24 17:59:30', or 17:59 for today. Later writes are undone.",
+    "TIME|COPY",
+    "In TIME_ZONE and in quotes, like '2026-12-24 17:59:30', or 17:59 for today. Or the name of a copy on the "
+    "machines. Later writes are undone. Default: list the copies.",
+    "?",
 )
 
 SUBCOMMANDS = {
@@ -73,7 +77,7 @@ SUBCOMMANDS = {
     "logs": Subcommand("Show the logs; in a terminal, until Ctrl-C.", options=[_ON_NODE, *_LOG_RANGE]),
     "manage": Subcommand("Run a management command on the primary.", _COMMAND, options=[_ON_NODE]),
     "rollback": Subcommand("Return to the previous release. May unapply migrations.", options=_GOING_BACK),
-    "restore": Subcommand("Return the site to a moment of its backup.", _MOMENT, options=_GOING_BACK),
+    "restore": Subcommand("Return the site to a moment of its backup, or to a copy.", _MOMENT, options=_GOING_BACK),
     "restore-files": Subcommand("Get deleted files back from the backup.", _FILES, options=[_AT]),
     "download": Subcommand("Get the databases and the uploads.", _PATH),
     "shrink": Subcommand("Return a database's unused space to the disks.", _ALIAS),

@@ -34,7 +34,7 @@ from litefs_django.deploy.commands.arguments import quoted
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.dry_run import plan_restore, plan_rollback, print_plan
 from litefs_django.deploy.commands.interruption import Terminated, describe_interruption, interrupting_on_sigterm
-from litefs_django.deploy.commands.restoring import Restore
+from litefs_django.deploy.commands.restoring import Restore, list_copies
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.common.intent import DEPLOY
 from litefs_django.deploy.console import Console
@@ -53,6 +53,7 @@ def run(console: Console, options: dict[str, Any], project: Path) -> None:
         with interrupting_on_sigterm(), tempfile.TemporaryDirectory() as temporary:
             file = choose_deployment(project, options["deployment"])
             console.options = choosing_options(file.name, options)
+            console.accepts_data_loss = options["accept_data_loss"]
             first = _first_arguments(options)
             directory = Path(temporary).resolve()
             deployment = Deployment(
@@ -136,6 +137,9 @@ def _rollback(deployment: Deployment, /, *, dry_run: bool, replace_secrets: bool
 
 def _restore(deployment: Deployment, /, *, moment: str, dry_run: bool, replace_secrets: bool, **options: Any) -> None:
     cluster = deployment.cluster
+    if not moment:
+        list_copies(cluster, deployment.console)
+        return
     if dry_run:
         deployment.check_operation("restore", None)
         restore = Restore(cluster, deployment.console, moment, deployment.temporary)

@@ -14,9 +14,11 @@ from litefs_django._litefs.system.json_records import from_json
 from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
+from litefs_django.deploy.common.kept_copy import NO_BACKUP, is_copy_name
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.kept_copies import require_copy
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.project.loading import Loader
@@ -133,12 +135,7 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
         yield _NO_WAIT
         yield from describe_release(restore.last.target, list(cluster.deploy.machines))
         return
-    state = _read_state(restore.primary)
-    zone = ZoneInfo(state.time_zone)
-    moment = format_moment(parse_moment(restore.moment, "restore", local=zone).timestamp(), zone)
-    if not state.has_backup:
-        raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
-    yield f"Data: as of {moment}. {restore.primary.name} keeps a copy of the present data."
+    yield f"Data: as of {_describe_moment(cluster, restore)}. {restore.primary.name} keeps a copy of the present data."
     yield IN_THE_DATA
     yield _describe_hold(cluster)
     yield from describe_release(restore.current)
@@ -147,7 +144,18 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
     if earlier := restore.find_earlier(nodes):
         yield "But if that data fits only the release before, nothing migrates:"
         yield from (f"  {line}" for line in describe_release(earlier, nodes))
-    yield "A dry run does not read the backup. The restore checks that it has this moment, and chooses the release."
+    yield "A dry run reads neither the backup nor a copy. The restore checks the data, and chooses the release."
+
+
+def _describe_moment(cluster: Cluster, restore: Restore) -> str:
+    state = _read_state(restore.primary)
+    zone = ZoneInfo(state.time_zone)
+    if is_copy_name(restore.moment):
+        return format_moment(require_copy(cluster, restore.moment).copy.second, zone)
+    moment = parse_moment(restore.moment, "restore", local=zone)
+    if not state.has_backup:
+        raise DeployError(NO_BACKUP)
+    return format_moment(moment.timestamp(), zone)
 
 
 def _describe_hold(cluster: Cluster) -> str:

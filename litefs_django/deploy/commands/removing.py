@@ -190,7 +190,7 @@ class _Removal:
                 console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
             removal = f" This removes {', '.join(lost)} from {self._file.path.name}." if lost else ""
-            console.confirm(
+            console.confirm_loss(
                 f"The site continues with the data of {names_of(survivors)}. Writes that only other machines "
                 f"have are lost.{removal} Make sure that the lost machines stay off: they could become a second site."
                 f"\n{MAY_BE_REUSED}\nContinue"

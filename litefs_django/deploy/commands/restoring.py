@@ -1,4 +1,4 @@
-"""Returns the site's databases to a moment of their backup (DESIGN.md, "A change of the data")."""
+"""Returns the site's databases to a moment of their backup, or to a kept copy (DESIGN.md, "A change of the data")."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from pathlib import Path
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.undo import describe_undo
+from litefs_django.deploy.common.kept_copy import is_copy_name
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.kept_copies import describe_copies, fetch_copy
 from litefs_django.deploy.machines.machine import Call, Machine
-from litefs_django.deploy.machines.preflight import require_space
+from litefs_django.deploy.machines.preflight import connect_to_deployed, require_space
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
@@ -27,15 +29,22 @@ from litefs_django.deploy.rollout.switching import Switch
 
 @dataclass(frozen=True, kw_only=True)
 class _Copies:
-    """The result of the task `restore_copies`, in on_machine/restore_tasks.py."""
+    """The result of the task `restore_copies` or `restore_kept`, in on_machine/restore_tasks.py."""
 
-    moment: str  # with its date and its time zone
+    moment: str  # with its date and its time zone, or the name of a kept copy
     files: Sequence[str]  # the paths on the mount that the copies will replace
     lines: Sequence[str]  # about each database, for the owner
 
 
+def list_copies(cluster: Cluster, console: Console) -> None:
+    """Print the copies that a restore accepts. This takes no lock."""
+    connect_to_deployed(cluster)
+    console.note(describe_copies(cluster))
+    console.note(f"To return to a copy, run `{console.command('restore')} NAME`. With a backup, name any time instead.")
+
+
 class Restore:
-    """A restore to the moment that the owner has `typed`. Only `run` changes the machines.
+    """A restore to the moment or the copy that the owner has `typed`. Only `run` changes the machines.
 
     `options` choose the deployment in the command that undoes the restore.
     """
@@ -120,12 +129,18 @@ class Restore:
         return switch
 
     def _replace_data(self, *, replaces_secrets: bool) -> Switch:
-        """Restore copies from the backup, choose the release for them, ask the owner, and import them."""
+        """Make the files to import, choose the release for them, ask the owner, and import them."""
         console = self._console
         primary = self.primary
         release = self._install(self.current)
-        with console.step("Reading the backup"):
-            copies = from_json(_Copies, primary.task(release.id, "restore_copies", moment=self.moment))
+        is_from_copy = is_copy_name(self.moment)
+        if is_from_copy:
+            fetch_copy(self._cluster, console, self.moment, primary, self._temporary)
+        with console.step("Reading the copy" if is_from_copy else "Reading the backup"):
+            if is_from_copy:
+                copies = from_json(_Copies, primary.task(release.id, "restore_kept", name=self.moment))
+            else:
+                copies = from_json(_Copies, primary.task(release.id, "restore_copies", moment=self.moment))
             size = int(primary.ask("size_of", str(layout.RESTORED)))
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
@@ -182,7 +197,7 @@ class Restore:
         is_begun = self.last.action == "restore" and not self.last.is_done and self.last.target == release.id
         secrets = OldSecrets.find(self._cluster, self.current, release.id)
         secrets.confirm(self._console, has_consent=replaces_secrets or is_begun)
-        self._console.confirm(f"Replace the site's data, and keep the present data on {self.primary.name}")
+        self._console.confirm_loss(f"Replace the site's data, and keep the present data on {self.primary.name}")
 
     def _try_migrations(self, current: Release, *, will_apply: bool) -> None:
         """Raise DeployError if the site could not start with the restored data."""
@@ -204,17 +219,30 @@ class Restore:
             console.note(f"Warning: {sentence}")
 
     def _record_undo(self) -> None:
-        """Wait until the primary's current second has ended, and store it as the moment for the undo.
-
-        A restore can select only whole seconds, so the import must begin in a later second than the last write.
-        """
+        """Store the second of the undo. Call this when nothing writes."""
         intent = self._cluster.intent
         assert intent is not None  # `Switch.begin` has stored it
-        self._cluster.store_intent(replace(intent, undo_second=int(self.primary.ask("pass_second"))))
+        if is_copy_name(intent.moment):
+            second = self._keep_present_data(intent.databases)
+        else:
+            # A restore can select only whole seconds, so the import must begin in a later second than the last write.
+            second = int(self.primary.ask("pass_second"))
+        self._cluster.store_intent(replace(intent, undo_second=second))
+
+    def _keep_present_data(self, databases: Sequence[str]) -> int:
+        """Make the copy that undoes the restore. Return its second, or 0 after a failure."""
+        try:
+            return int(self.primary.task(self.current, "keep_before_restore", databases=databases))
+        except Unreachable:
+            raise
+        except DeployError as error:
+            # Damaged data fails the check, and is a reason to restore. litefs_import keeps it unchecked.
+            self._console.note(f"Warning: the present data cannot be kept as a copy for `restore`. {error}")
+            return 0
 
     def _print_undo(self) -> None:
         assert self._cluster.intent is not None
-        self._console.note(describe_undo(self.primary, self._cluster.intent, self._options))
+        self._console.note(describe_undo(self._cluster, self.primary, self._cluster.intent, self._options))
 
     def _choose_for_older_data(self, current: Release) -> tuple[Release, str]:
         """Return the release to run, and the one for its rollback."""

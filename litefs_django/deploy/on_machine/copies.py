@@ -68,7 +68,7 @@ def _require_space(directory: Path, size: int) -> None:
 
 def copy_for_reading(aliases: list[str] | None) -> None:
     """Make the copies that the reader serves during a migration. Call this when no machine writes."""
-    _catch_up()
+    catch_up()
     positions = {alias: node.position(alias) for alias in names()}
     for alias in export(layout.READER_COPY, aliases, is_checked=False):
         # The reader compares this position with a visitor's cookie.
@@ -128,7 +128,7 @@ def _export_uploads(directory: Path) -> None:
         raise DeployError("The uploads cannot be copied.")
 
 
-def _catch_up() -> None:
+def catch_up() -> None:
     """Wait until this node has all transactions of the primary."""
     primary = node.primary()
     if primary is None:

@@ -23,7 +23,7 @@ from litefs_django._litefs.system.threads import Loop, failing_loops
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.intent import Intent, as_unfinished
-from litefs_django.deploy.on_machine import scheduled
+from litefs_django.deploy.on_machine import daily_copy, scheduled
 from litefs_django.deploy.on_machine.dns_link import DnsLink
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text
 from litefs_django.deploy.on_machine.orders import Peers, ServerState
@@ -58,6 +58,7 @@ class Reporter:
         self._peers = peers
         self._good_until: dict[str, float] = {}  # of each domain's certificate, by the monotonic clock
         self._dns = DnsLink(config)
+        self._daily_copy = daily_copy.DailyCopy(config.name, has_backup=bool(config.backup))
         self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
         self._sent: dict[str, object] = {}  # the last report of each source; only that source's thread uses it
         self._loops = [
@@ -66,6 +67,7 @@ class Reporter:
             Loop("caddy-report", self.report_caddy, _INTERVAL),
             Loop("dns-report", self.report_dns, _INTERVAL),
             Loop("later-runs", self.ask_for_later_runs, _PEER_INTERVAL),
+            Loop("daily-copy", self._daily_copy.step, daily_copy.INTERVAL),
         ]
 
     def start(self) -> None:
@@ -114,12 +116,13 @@ class Reporter:
             yield as_unfinished(intent.action, intent.values)
 
     def report_jobs(self) -> None:
-        """Report the scheduled commands that have failed or hang, and the workers that keep exiting."""
+        """Report scheduled commands that fail or hang, workers that keep exiting, and a failing daily copy."""
         node = self._config.name
         commands = read_manifest(layout.CURRENT).get("schedule", {})
         runs = list(scheduled.last_runs(commands))
         problems = [run.as_problem(commands[run.unit], node) for run in runs if run.failure]
         problems.extend(scheduled.overdue_runs(commands, node))
+        problems.extend(self._daily_copy.problems())
         for fault in worker_check.read_exiting_workers(layout.EXITING_WORKERS, layout.CURRENT.resolve()):
             problems.append(Rule.WORKER_EXITS.problem(fault, node, worker_check.FIX))
         self._send("jobs", problems, scheduled_runs={run.unit: run.ended for run in runs})

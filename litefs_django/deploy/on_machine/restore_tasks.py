@@ -1,4 +1,4 @@
-"""The tasks of a restore that read the backup: one makes the copies to import, and one checks the undo afterwards."""
+"""The tasks of a restore: two make the files to import, from the backup or a kept copy, and one checks the undo."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
 from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotInBackup
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.command_output import as_sentence
 from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.db.moments import parse_moment
+from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.db.restoring import describe_restored, local_page_count, offering_moments, open_store
 from litefs_django.deploy import layout
+from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, NO_BACKUP, copy_name
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies
+from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.migrations import known_migrations
 from litefs_django.directories import database
 
@@ -40,7 +43,7 @@ def restore_copies(moment: str) -> dict[str, object]:
     """Restore all databases into files. Return their paths on the mount, a line about each, and the exact moment."""
     settings = conf.read()
     if not settings.backup:
-        raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
+        raise DeployError(NO_BACKUP)
     from litefs_django._litefs.backup.discovery import find_added  # needs the extra "backup"
 
     shutil.rmtree(layout.RESTORED, ignore_errors=True)
@@ -63,20 +66,57 @@ def restore_copies(moment: str) -> dict[str, object]:
                 raise DeployError(f"{as_sentence(error)} Nothing was changed.") from error
             # The site may not have had this database at that moment. That, or damage in one added database's
             # backup, must not prevent the restore of the others.
-            files = ", so all present uploads and other shared files remain readable" if name == database.NAME else ""
-            lines.append(f"Warning: {name} stays as it is{files}. {as_sentence(error)}")
+            lines.append(_describe_skipped(name, as_sentence(error)))
             continue
         mount_paths.append(str(settings.mount_path / name))
         lines.append(summary)
         if name in aliases:
-            if later := sorted(find_later_migrations(aliases[name], copy)):
-                raise DeployError(
-                    f"At that moment, {name} had migrations that this release lacks: {', '.join(later)}. Deploy a "
-                    "release with them first. Nothing was changed."
-                )
+            _refuse_later_migrations(aliases[name], copy)
         elif doubt := _carry_over_if_deleted(settings.backup, copy):
             lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
     return {"files": mount_paths, "lines": lines, "moment": at.isoformat(" ")}
+
+
+def restore_kept(name: str) -> dict[str, object]:
+    """Like `restore_copies`, from the copy with this name on this machine. The name stands for the moment."""
+    settings = conf.read()
+    store = CopyStore()
+    shutil.rmtree(layout.RESTORED, ignore_errors=True)
+    layout.RESTORED.mkdir(mode=0o700)
+    try:
+        kept = store.find(name)
+        if kept is None:
+            raise DeployError(f"The copy {name} is missing.")
+        store.extract(kept, layout.RESTORED)
+        present = LiteFSMount(settings.mount_path, settings.run_path).database_names()
+    except (LiteFSError, OSError) as error:
+        raise DeployError(f"{as_sentence(error)} Nothing was changed.") from error
+    lines = [
+        f"The copy has {', '.join(kept.files)} as of {format_moment(kept.second)}. Its checksums are correct.",
+        "All later writes to these databases are undone.",
+    ]
+    lines += [_describe_skipped(file, "The copy lacks it.") for file in sorted(present - kept.files.keys())]
+    for file in sorted(kept.files.keys() - present):
+        lines.append(f"Warning: {file} was deleted since. {MAY_BE_REUSED}")
+    for alias, file in copies.names().items():
+        if file in kept.files:
+            _refuse_later_migrations(alias, layout.RESTORED / file)
+        else:
+            (layout.RESTORED / file).touch()  # it was empty then, which decides the release that fits
+    return {"files": [str(settings.mount_path / file) for file in kept.files], "lines": lines, "moment": name}
+
+
+def _describe_skipped(name: str, reason: str) -> str:
+    files = ", so all present uploads and other shared files remain readable" if name == database.NAME else ""
+    return f"Warning: {name} stays as it is{files}. {reason}"
+
+
+def _refuse_later_migrations(alias: str, copy: Path) -> None:
+    if later := sorted(find_later_migrations(alias, copy)):
+        raise DeployError(
+            f"At that moment, {copy.name} had migrations that this release lacks: {', '.join(later)}. Deploy a "
+            "release with them first. Nothing was changed."
+        )
 
 
 def _restore(url: str, copy: Path, at: datetime) -> str:
@@ -120,34 +160,42 @@ def find_later_migrations(alias: str, copy: Path) -> list[str]:
 
 
 def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, object]:
-    """Compare the backup at the end of this Unix second with the copies that litefs_import has kept.
+    """Compare the undo with the old content that litefs_import has kept.
+
+    The undo is this machine's copy of this Unix second, or else the backup at the end of that second.
 
     ../DESIGN.md, "The undo of a restore", explains the check. The result has these keys:
 
     - `error`: the reason why the backup cannot be restored to that second, or ""
-    - `unproved`: the databases whose backup may lack their last writes
+    - `unproved`: the databases whose undo may lack their last writes
     - `migrations`: those that the replaced data has, and this release lacks
     """
     settings = conf.read()
     aliases = {entry.name: entry.alias for entry in settings.databases}
-    deadline = time.monotonic() + timeout
+    try:
+        txids = _find_undo(second, databases, time.monotonic() + timeout)
+    except BackupError as error:
+        return {"error": str(error), "unproved": [], "migrations": []}
     unproved = []
     migrations = []
-    for name in databases:
-        try:
-            end = _plan_restore(name, second, deadline).end
-        except BackupError as error:
-            return {"error": str(error), "unproved": [], "migrations": []}
-        if not end.size:
-            # The site had deleted this database.
-            continue
-        # litefs_import names its copy after the last TXID. If that is the backup's, both have the same data.
-        kept = settings.data_path / "replaced" / f"{name}-{end.last:016x}"
+    for name, txid in txids.items():
+        # litefs_import names its copy after the last TXID. If that is the undo's, both have the same data.
+        kept = settings.data_path / "replaced" / f"{name}-{txid:016x}"
         if not kept.is_file():
             unproved.append(name)
         elif name in aliases:
             migrations += find_later_migrations(aliases[name], kept)
     return {"error": "", "unproved": unproved, "migrations": migrations}
+
+
+def _find_undo(second: int, databases: list[str], deadline: float) -> dict[str, int]:
+    """Return the last TXID of each database in the undo. It lacks those that the site had deleted."""
+    if kept := CopyStore().find(copy_name(BEFORE_RESTORE, second)):
+        return {name: kept.files[name].txid for name in databases if name in kept.files}
+    if not conf.read().backup:
+        raise BackupError("The site has no backup.")
+    ends = {name: _plan_restore(name, second, deadline).end for name in databases}
+    return {name: end.last for name, end in ends.items() if end.size}
 
 
 def _plan_restore(name: str, second: int, deadline: float) -> Plan:

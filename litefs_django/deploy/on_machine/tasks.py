@@ -23,7 +23,7 @@ from litefs_django.db.evidence import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.on_machine import copies, migrations, moved_uploads
+from litefs_django.deploy.on_machine import copies, keeping, migrations, moved_uploads
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.rehearsal import (
     rehearse,
@@ -32,7 +32,7 @@ from litefs_django.deploy.on_machine.rehearsal import (
     rehearse_restored,
     visit_copy,
 )
-from litefs_django.deploy.on_machine.restore_tasks import check_undo, restore_copies
+from litefs_django.deploy.on_machine.restore_tasks import check_undo, restore_copies, restore_kept
 from litefs_django.deploy.on_machine.restored_data import inspect_restored, record_key
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
@@ -146,6 +146,10 @@ _ALL: list[Callable[..., object]] = [
     drop_tables,
     inspect_restored,
     is_migrated,
+    keeping.keep_before_restore,
+    keeping.keep_daily,
+    keeping.keep_exported,
+    keeping.prepare_copy,
     migrations.known_migrations,
     moved_uploads.check_uploads,
     moved_uploads.move_uploads,
@@ -157,6 +161,7 @@ _ALL: list[Callable[..., object]] = [
     rehearse_first,
     rehearse_restored,
     restore_copies,
+    restore_kept,
     trial,
     unapply,
 ]

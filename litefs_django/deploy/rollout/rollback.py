@@ -72,7 +72,12 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
     if history.late:
         console.note(f"The last rollback or restore has not reached {names(history.late)}. The site keeps its release.")
     if last.action == "rollback" and last.is_done and target != history.good:
-        console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
+        # A job may be a retry, or may react to a failed deploy that has already rolled back.
+        problem = (
+            f"The last rollback, to release {history.good}, is complete. Another one goes further back, to {target}, "
+            "so it needs your confirmation in a terminal."
+        )
+        console.insist(problem, "Go further back")
     has_consent = replaces_secrets or history.is_rolling_back  # the first run has asked before it stored its intent
     OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=has_consent)
     # A deploy that has pinned the machines may have moved the uploads, although it has not switched.
@@ -228,7 +233,7 @@ def _confirm(console: Console, way: WayBack, intent: Intent, failed: FailedDeplo
         for warning in way.warnings:
             console.note(f"Warning: {warning}")
         if failed is None:
-            console.confirm("Continue")
+            console.confirm_loss("Unapply these migrations")
     if way.kept:
         console.note(way.describe_kept())
 

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Mapping
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
+from litefs_django import conf, node
 from litefs_django._litefs.config.directories import visited_paths
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import LtxFiles, apply_transactions
 from litefs_django._litefs.databases.wal import leave_wal_mode
+from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.command_output import format_size
 from litefs_django.management import copying
@@ -25,14 +31,22 @@ from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
+_CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 _WRITE_VERSION = 18  # offset in SQLite's header: 1 with a rollback journal, 2 in WAL mode
+
+
+class _Exported(NamedTuple):
+    """The state of copies that were made together."""
+
+    moment: float | None  # they have each write that was saved before this Unix time; None if that is unknown
+    positions: Mapping[str, Position]  # by file name
 
 
 class Command(LiteFSCommand):
     help = "Copies a database to a plain SQLite file, on any node, while the site runs."
     # For litefs_deploy: `is_checked=False` skips the integrity check of a temporary copy. `others` maps further
-    # aliases to the paths of their copies, which all get the same moment.
-    stealth_options = ("is_checked", "others")
+    # aliases to the paths of their copies, which all get the same moment. `record` then gets the fields of `_Exported`.
+    stealth_options = ("is_checked", "others", "record")
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help="The database's alias in DATABASES, or its file name.")
@@ -47,6 +61,7 @@ class Command(LiteFSCommand):
         interactive: bool,
         is_checked: bool = True,
         others: Mapping[str, Path] | None = None,
+        record: Callable[[float | None, Mapping[str, Position]], None] | None = None,
         **options: object,
     ) -> None:
         files = {copying.find_database(alias): path for alias, path in (others or {}).items()}
@@ -55,7 +70,9 @@ class Command(LiteFSCommand):
         targets = {source: _confirm_target(source, path, interactive=interactive) for source, path in files.items()}
         if others is not None:
             with command_errors("Nothing was exported."), self.progress() as progress:
-                _export_together(targets, progress, is_checked=is_checked)
+                exported = _export_together(targets, progress, is_checked=is_checked)
+            if record is not None:
+                record(*exported)
             return
         unchanged = f"{file} was not {'changed' if exists(targets[database]) else 'created'}."
         with command_errors(unchanged), self.progress() as progress:
@@ -125,8 +142,8 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         size = format_size(part.path.stat().st_size)
         _refuse_side_file(target)  # again, because a program may have opened the old file during the copy
         part.put(target)
-    node = database_file.settings.cluster.this_name
-    return f"{name} at {position}, from {node!r}, {_describe_role(lag)}; {size}, {checked}."
+    this_name = database_file.settings.cluster.this_name
+    return f"{name} at {position}, from {this_name!r}, {_describe_role(lag)}; {size}, {checked}."
 
 
 def _describe_role(lag: float | None) -> str:
@@ -137,16 +154,56 @@ def _describe_role(lag: float | None) -> str:
 
 def _export_together(
     targets: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress, *, is_checked: bool
-) -> None:
-    """Write copies of one moment. `copy_live` cannot do that, because each of its copies ends at its own moment."""
-    with _open_snapshots(targets) as snapshots:
-        for database, target in targets.items():
-            with AtomicFile(target) as part:
-                copying.copy(snapshots[database].connection, part.path, progress, "Copying")
-                if is_checked:
-                    with copying.open_like_site(database, part.path) as (cursor, schema):
-                        copying.check_integrity(cursor, f"The database {database.alias!r}", schema)
-                part.put(target)
+) -> _Exported:
+    """Write copies of one moment."""
+    with ExitStack() as stack:
+        parts = {database: stack.enter_context(AtomicFile(target)) for database, target in targets.items()}
+        paths = {database: part.path for database, part in parts.items()}
+        exported = _copy_replicas(paths, progress) or _copy_snapshots(paths, progress)
+        for database, part in parts.items():
+            if is_checked:
+                with copying.open_like_site(database, part.path) as (cursor, schema):
+                    copying.check_integrity(cursor, f"The database {database.alias!r}", schema)
+            part.put(part.target)
+    return exported
+
+
+def _copy_replicas(paths: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress) -> _Exported | None:
+    """Like `copy_live`, but bring all copies to the primary's present positions, however far this replica lags."""
+    primary = node.primary()
+    if primary is None or node.is_primary():
+        return None
+    begins = {}
+    for database, path in paths.items():
+        begin = _copy_pages(database, path, progress)
+        if begin is None:
+            return None
+        begins[database] = begin
+    moment = time.time()
+    on_primary = peers_from_settings(conf.read()).client(primary.name).positions()
+    ends = {}
+    for database, path in paths.items():
+        name = database.database_file.path.name
+        if name not in on_primary or not wait_for(partial(_has_reached, database, on_primary[name]), _CATCH_UP_TIMEOUT):
+            raise CopyError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
+        ends[name] = on_primary[name]
+        _apply_since(database, path, begins[database], ends[name])
+    return _Exported(moment, ends)
+
+
+def _has_reached(database: DatabaseWrapper, wanted: Position) -> bool:
+    file = database.database_file
+    position = file.mount.position(file.path.name)
+    return position is not None and position.txid >= wanted.txid
+
+
+def _copy_snapshots(paths: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress) -> _Exported:
+    moment = time.time() if node.is_primary() else None
+    with _open_snapshots(paths) as snapshots:
+        for database, path in paths.items():
+            os.truncate(path, 0)  # `_copy_replicas` may have begun
+            copying.copy(snapshots[database].connection, path, progress, "Copying")
+    return _Exported(moment, {database.database_file.path.name: snapshots[database].position for database in paths})
 
 
 @contextmanager
@@ -176,6 +233,18 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
     Return None if transactions may be only in the WAL, as on a primary that is in use, or if this user has no access to
     DATA_PATH. Raise CopyError if LiteFS has deleted transactions that the copy needs.
     """
+    begin = _copy_pages(database, path, progress)
+    if begin is None:
+        return None
+    # LiteFS may be writing another transaction. `begin_snapshot` waits until it is complete.
+    with copying.open_reader(database) as reader:
+        end = begin_snapshot(reader).position
+    _apply_since(database, path, begin, end)
+    return end
+
+
+def _copy_pages(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> Position | None:
+    """Copy LiteFS's file of the database. Return the position before that, or None if the file may lack commits."""
     file = database.database_file
     directory = file.settings.data_path / "dbs" / file.path.name
     begin = file.mount.position(file.path.name)
@@ -189,9 +258,13 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
         for done in range(0, total, _CHUNK):
             target.write(source.read(_CHUNK))
             progress.step("Copying", done, total)
-    # LiteFS may be writing another transaction. `begin_snapshot` waits until it is complete.
-    with copying.open_reader(database) as reader:
-        end = begin_snapshot(reader).position
+    return begin
+
+
+def _apply_since(database: DatabaseWrapper, path: Path, begin: Position, end: Position) -> None:
+    """Write the transactions between these positions into the copy. Raise CopyError if some are missing."""
+    file = database.database_file
+    directory = file.settings.data_path / "dbs" / file.path.name
     if apply_transactions(LtxFiles(directory / "ltx"), path, begin, end) != end:
         raise CopyError(
             "LiteFS has deleted transactions that the copy needs: the copy took longer than "
@@ -199,7 +272,6 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
             "command again."
         )
     leave_wal_mode(path)
-    return end
 
 
 def _is_wal_empty(directory: Path) -> bool:

@@ -353,3 +353,32 @@ def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: 
     run_python(node, TOGETHER.format(directory=str(out), shared=DIRECTORIES_DATABASE.name))
     assert names_in(out / "site") == ["row"]
     assert names_in(out / "shared") == ["file"]
+
+
+KEEP = """
+import pathlib
+from litefs_django.deploy.on_machine import keeping
+keeping.layout.COPIES = pathlib.Path({directory!r})
+keeping.layout.SPARE_SPACE = 0
+print(keeping.keep_daily())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_kept_copy_has_all_databases_with_tables(filled: Cluster, out: Path, index: int) -> None:
+    make_file(filled.primary.database(DIRECTORIES_DATABASE.name), "file")
+    make_file(filled.primary.database("default"), "added")
+    with closing(sqlite3.connect(filled.primary.database("emptied"))) as emptied:
+        emptied.executescript("CREATE TABLE t (a); DROP TABLE t")
+    name = run_python(filled.nodes[index], KEEP.format(directory=str(out))).strip()
+    found = {path.name: names_in(path) for path in (out / name).glob("[!.]*")}
+    assert found == {DATABASE: ["a", "b"], DIRECTORIES_DATABASE.name: ["file"], "default": ["added"]}
+
+
+@pytest.mark.slow
+def test_a_replica_without_its_primary_keeps_no_copy(filled: Cluster, out: Path) -> None:
+    filled.primary.kill()
+    with pytest.raises(AssertionError, match="DeployError"):
+        run_python(filled.replica, KEEP.format(directory=str(out)))
+    assert files(out) == [".lock"]

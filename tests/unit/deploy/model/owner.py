@@ -66,9 +66,10 @@ def _parse(*arguments: str) -> dict[str, Any]:
 
 
 class Owner:
-    """Uses --noinput. Create it once for a test; `world` is that of the last command."""
+    """Uses --noinput and --accept-data-loss. Create it once for a test; `world` is that of the last command."""
 
     world: World
+    accepts_data_loss = True
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self._directory = directory
@@ -140,6 +141,7 @@ class Owner:
                 self.world.undone.clear()
             self._code = word
         options = _parse(*values) if word in MIGRATIONS else _parse(word, *values)
+        deployment.console.accepts_data_loss = self.accepts_data_loss or options["accept_data_loss"]
         if options["deployment"]:
             deployment.console.options = dispatch.choosing_options(options["deployment"], options)
         if word == "download":

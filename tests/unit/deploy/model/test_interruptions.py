@@ -20,6 +20,7 @@ from tests.unit.deploy.model.world import World, code_of
 
 VANISHES, MOVES, DIES = "the computer vanishes", "the primary moves", ("the primary dies", "a replica dies")
 RESTORE = "restore 17:59"
+RESTORE_COPY = "restore 1970-01-01T000001Z-before-migration"
 # The number of machines, the commands before, the command, and the other commands that may follow it.
 SCENARIOS = {
     "deploy": (3, [], "N", ["rollback"]),
@@ -33,6 +34,9 @@ SCENARIOS = {
     "restore": (3, [], RESTORE, ["N"]),
     "restore before a migration": (3, ["B"], RESTORE, ["C", "rollback"]),
     "restore on one machine": (1, ["B"], RESTORE, ["C"]),
+    "restore of a copy": (3, ["B"], RESTORE_COPY, ["C", "rollback"]),
+    "restore of a copy on one machine": (1, ["B"], RESTORE_COPY, ["C"]),
+    "restore of a copy with a witness": (2, ["B"], RESTORE_COPY, []),
     "download": (3, [], "download", []),
     "shrink": (3, [], "shrink", ["N"]),
     "update": (3, [], "upgrade-os", ["N"]),
@@ -118,7 +122,10 @@ def go_on(owner: Owner, world: World, start: World, end: World, command: str) ->
         if finish is not None or found != end.outcome(alive) or world.is_told_to_repeat:
             if "unless you use `litefs_deploy rollback`" in (output := owner.run(again, finish or command)[1]):
                 output = owner.run(again, "rollback")[1]
-            if again.outcome(alive) != end.outcome(alive) and (is_back or "needs all nodes" not in output):
+            # Before a restore has changed anything, its copy may be on only one machine.
+            lacks_copy = "No machine has the copy" in output and again.outcome(alive) == start.outcome(alive)
+            may_wait = not is_back and (lacks_copy or "needs all nodes" in output)
+            if again.outcome(alive) != end.outcome(alive) and not may_wait:
                 yield f"it stays incomplete: {output[-150:]}"
             if "There is no release" in output:
                 yield "the advice leads to an error"
@@ -307,9 +314,10 @@ def test_a_restore_tries_the_later_migrations_first(owner: Owner) -> None:
 
 def test_a_second_rollback_asks(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     world, questions = prepare(owner, 3, "G", "rollback"), list[str]()
-    monkeypatch.setattr(Console, "confirm", lambda _, question: questions.append(question))
+    monkeypatch.setattr(Console, "insist", lambda _, problem, question: questions.append(problem))
     assert owner.run(world, "rollback")[0] == 0
-    assert questions == ["The last rollback, to release A123, is complete. Go further back, to Z123"]
+    (question,) = questions
+    assert "The last rollback, to release A123, is complete. Another one goes further back, to Z123" in question
 
 
 @pytest.mark.slow

@@ -1,0 +1,135 @@
+"""The tasks that add a copy of the databases to this machine's store (../DESIGN.md, "Kept copies")."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from django.core.management import call_command
+from django.db import DatabaseError
+
+from litefs_django import conf
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
+from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.system.paths import exists
+from litefs_django.db.command_output import as_sentence
+from litefs_django.db.evidence import confirmed_reads
+from litefs_django.deploy import layout
+from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine import copies
+from litefs_django.deploy.on_machine.copy_store import CopyStore
+from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.directories import database
+
+
+def keep_daily() -> str:
+    """Copy all databases, but that of the shared directories only if it fits. Return the copy's name."""
+    server = read_text(layout.SERVER_STATUS)
+    with _open_store() as store:
+        sizes = _read_sizes()
+        if sum(sizes.values()) > store.room():
+            sizes.pop(database.NAME, None)
+        second, txids = _export(store, sizes)
+        # A deploy may have been between two migrations, or a restore between two databases.
+        if exists(layout.LOCK_TOKEN) or read_text(layout.SERVER_STATUS) != server:
+            raise DeployError("A command of litefs_deploy has run during the copy.")
+        return store.add(DAILY, second, txids).name
+
+
+def prepare_copy() -> str:
+    """Copy the databases in DATABASES. Return the name of the copy, which counts once the deploy has confirmed it."""
+    with _open_store() as store:
+        second, txids = _export(store, _read_sizes(copies.names().values()))
+        return store.add_pending(BEFORE_MIGRATION, second, txids).name
+
+
+def keep_before_restore(databases: list[str]) -> int:
+    """Copy the databases with these file names. Return the copy's second."""
+    with _open_store() as store:
+        second, txids = _export(store, _read_sizes(databases))
+        return store.add(BEFORE_RESTORE, second, txids).second
+
+
+def keep_exported(second: int, databases: list[str]) -> str:
+    """Keep the databases that a release which is too old has exported and checked. Return the copy's name."""
+    with _open_store() as store:
+        paths = [layout.EXPORTED / name for name in databases]
+        store.make_room(sum(path.stat().st_size for path in paths))
+        store.incomplete.mkdir(mode=0o700)
+        for path in paths:
+            path.rename(store.incomplete / path.name)
+        return store.add(BEFORE_MIGRATION, second, _with_tables(store.incomplete, dict.fromkeys(databases, 0))).name
+
+
+@contextmanager
+def _open_store() -> Iterator[CopyStore]:
+    store = CopyStore()
+    try:
+        with store.locked():
+            yield store
+    except DeployError:  # it is a LiteFSError, too
+        raise
+    except (DatabaseError, LiteFSError, OSError, sqlite3.Error) as error:
+        raise DeployError(as_sentence(error)) from error
+
+
+def _read_sizes(names: Collection[str] | None = None) -> dict[str, int]:
+    """Return the bytes of the databases with these file names, or of all."""
+    copies.catch_up()  # a replica may still lack a whole database
+    settings = conf.read()
+    sizes = {}
+    present = LiteFSMount(settings.mount_path, settings.run_path).database_names()
+    for name in sorted(present if names is None else present.intersection(names)):
+        files = ltx_files(settings.data_path, name)
+        if last := files.ending(files.last):
+            header = read_header(last)
+            sizes[name] = header.size * header.page_size
+    return sizes
+
+
+def _export(store: CopyStore, sizes: Mapping[str, int]) -> tuple[int, dict[str, int]]:
+    """Write checked copies of these databases into `store.incomplete`. Return their second, and the TXID of each."""
+    store.make_room(sum(sizes.values()))
+    store.incomplete.mkdir(mode=0o700)
+    mount_path = conf.read().mount_path
+    moments = []
+    txids = {}
+
+    def record(moment: float | None, positions: Mapping[str, Position]) -> None:
+        moments.append(caught_up_at if moment is None else moment)
+        txids.update({name: position.txid for name, position in positions.items()})
+
+    # A site may add a thousand databases, which cannot all be open at once.
+    together = [name for name in sizes if name in (*copies.names().values(), database.NAME)]
+    groups = [together, *([name] for name in sizes if name not in together)]
+    with confirmed_reads(conf.databases()):
+        caught_up_at = time.time()
+        copies.catch_up()
+        for first, *rest in filter(None, groups):
+            # These are paths, because a file name could be the alias of another database.
+            others = {str(mount_path / name): store.incomplete / name for name in rest}
+            arguments = (mount_path / first, store.incomplete / first)
+            call_command("litefs_export", *arguments, verbosity=0, others=others, record=record)
+    txids = _with_tables(store.incomplete, txids)
+    return int(min(moments)), txids
+
+
+def _with_tables(directory: Path, txids: Mapping[str, int]) -> dict[str, int]:
+    """Delete the copies without tables, which litefs_import would refuse. Return the others, or raise DeployError."""
+    filled = {}
+    for name, txid in txids.items():
+        with closing(sqlite3.connect(f"{(directory / name).as_uri()}?immutable=1", uri=True)) as plain:
+            has_tables = plain.execute("SELECT 1 FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'").fetchone()
+        if has_tables:
+            filled[name] = txid
+        else:
+            (directory / name).unlink()
+    if not filled:
+        raise DeployError("The databases have no tables.")
+    return filled
