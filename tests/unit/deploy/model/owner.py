@@ -168,7 +168,7 @@ class Owner:
     def _check(self, deployment: Any, stack: ExitStack, code: str) -> object:
         deployment.cluster.connect(stack)
         preflight.check_machines(deployment.cluster)
-        site = SimpleNamespace(extras=[], has_database_cache=False, node_settings={})
+        site = SimpleNamespace(project=Path(), extras=[], has_database_cache=False, node_settings={})
         builder = SimpleNamespace(site=site, write=lambda *arguments: pack(code, self.world.checkout))
         deployment.loaded = SimpleNamespace(values={"LITEFS": {}})
         dns = DnsSetup(deployment.cluster, deployment.console, Path())
