@@ -41,6 +41,7 @@ STATE = Path("/var/lib/litefs-site")
 NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another machine has reported
 SCHEDULED = STATE / "scheduled"  # the last result of each scheduled command
 DIRECTORIES = STATE / "directories"  # the kept ones, and the mount points of the shared ones
+COPIES = STATE / "copies"  # the daily ones, and those from before a migration or a restore
 DOWNLOAD = STATE / "download"
 EXPORTED = STATE / "exported"  # copies from a release that is too old
 RESTORED = STATE / "restored"

@@ -1082,6 +1082,24 @@ send_copies() {
     run "$1" tar --create --hard-dereference --directory "$STATE/download" . "${more[@]}" || (($? == 1))
 }
 
+# Prints the manifest of each complete copy, one a line (on_machine/copy_store.py).
+list_copies() {
+    as_site find "$STATE/copies" -mindepth 2 -maxdepth 2 -name .manifest.json -not -path '*/.incomplete/*' \
+        -exec awk 1 {} + 2> /dev/null || true
+}
+
+confirm_copy() { as_site mv -T "$STATE/copies/.pending/$1" "$STATE/copies/$1"; as_site sync "$STATE/copies" "$STATE"; }
+
+# send_copy NAME: prints a tar.
+send_copy() { as_site tar --create --directory "$STATE/copies/$1" .; }
+
+# receive_copy NAME < TAR: the copy appears in one step.
+receive_copy() {
+    # shellcheck disable=SC2016 # the inner shell expands the variables
+    as_site sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0" "${1%/*}"; tar --extract --directory "$0"
+        find "$0" -exec sync {} +; mv -T "$0" "$1"; sync "${1%/*}" "${0%/*}"' "$STATE/imported" "$STATE/copies/$1"
+}
+
 # unpack ID < TAR
 # shellcheck disable=SC2016 # the inner shell expands $0
 unpack() { run "$1" sh -c 'rm -rf "$0" && mkdir "$0" && tar --extract --directory "$0"' "$STATE/imported"; }

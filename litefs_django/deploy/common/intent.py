@@ -34,7 +34,7 @@ class Intent:
     earlier: str = ""  # the one before that
     others: Sequence[str] = ()  # releases that have not served, but may have migrated
     changes_data: bool = False  # True if the data changes before any machine switches
-    moment: str = ""  # of a restore, with its date and its time zone
+    moment: str = ""  # of a restore, with its date and its time zone; or the name of its copy
     undo_second: int = 0  # the Unix time of a second between the site's last write and that restore
     databases: Sequence[str] = ()  # the file names of those that it replaces
     copy: str = ""  # the directory with the databases from before a rollback

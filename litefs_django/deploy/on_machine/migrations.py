@@ -24,6 +24,7 @@ from litefs_django.deploy.on_machine.leftovers import Leftovers
 
 _UPLOADS_MIGRATION = "litefs_files.0001_initial"
 
+_DELETIONS = (operations.RemoveField, operations.DeleteModel)
 # The operations that are additions with any arguments.
 _ADDITIONS = (
     operations.AddIndex,
@@ -218,11 +219,18 @@ def obstacles(migrations: Iterable[Migration], known: Collection[str] = ()) -> l
         if any(f"{app}.{name}" in known for app, name in migration.replaces):
             found.append(f"{migration} is squashed, and contains migrations of both releases")
         for operation in database_operations(migration.operations):
-            if isinstance(operation, operations.RemoveField | operations.DeleteModel):
+            if isinstance(operation, _DELETIONS):
                 found.append(f"{migration} deletes data ({operation.describe()})")
             elif not operation.reversible:
                 found.append(f"{migration} is not reversible ({operation.describe()})")
     return found
+
+
+def deletes_data(migration: Migration, applied: Collection[tuple[str, str]]) -> bool:
+    """Return True if the migration drops a table or a column. A new app, without `applied` migrations, has no data."""
+    if all(app != migration.app_label for app, _ in applied):
+        return False
+    return any(isinstance(operation, _DELETIONS) for operation in database_operations(migration.operations))
 
 
 def are_additions(migrations: Iterable[Migration]) -> bool:

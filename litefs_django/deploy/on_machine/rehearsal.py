@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from django.conf import settings
 from django.db import DatabaseError, connections
 from django.db.migrations import Migration
+from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
@@ -119,7 +120,6 @@ def rehearse_exported(release: str, domain: str, path: str) -> dict[str, Any]:
         return _run_isolated(partial(_rehearse, _copy_exported, Page(Path(release), domain, path), _age()))
     finally:
         connections.close_all()
-        shutil.rmtree(layout.EXPORTED, ignore_errors=True)
 
 
 def _rehearse(copy: Callable[[], object], page: Page, start_seconds: float, site: IsolatedSite) -> dict[str, Any]:
@@ -148,6 +148,7 @@ def _rehearse(copy: Callable[[], object], page: Page, start_seconds: float, site
         "names": sorted({str(migration) for migration in all_pending}),
         "aliases": aliases,
         "obstacles": migrations.obstacles(all_pending),
+        "deletes_data": any(_deletes_data(alias, pending[alias]) for alias in pending),
         "are_additions": is_measured and migrations.are_additions(all_pending),
         "untried": site.untried,
         "is_measured": is_measured,
@@ -222,6 +223,11 @@ def _pending_by_alias() -> dict[str, list[Migration]]:
         if found := migrations.pending_migrations(alias):
             pending[alias] = found
     return pending
+
+
+def _deletes_data(alias: str, pending: list[Migration]) -> bool:
+    applied = MigrationRecorder(connections[alias]).applied_migrations()
+    return any(migrations.deletes_data(migration, applied) for migration in pending)
 
 
 def _lost_columns(

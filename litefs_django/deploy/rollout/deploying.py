@@ -19,6 +19,7 @@ from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
+from litefs_django.deploy.rollout.keeping_copy import rehearse_with_copy
 from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, check_uploads, move_uploads, without_page
 from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
@@ -145,7 +146,7 @@ class Rollout:
         primary = cluster.primary
         if primary is None or not self._current:
             return Trial(needs_rehearsal=True, migrated=[])
-        upgrading.rehearse(cluster, self.console, primary, self.release)
+        upgrading.rehearse(cluster, self.console, primary, self.release, has_backup=bool(self.backup))
         check_not_older(cluster, self.console, self.release, primary.facts.current, may_be_broken=True)
         return Trial(needs_rehearsal=False, migrated=[])
 
@@ -248,7 +249,10 @@ class Rollout:
         migrations = None
         if self._current and switch.is_needed and trial.needs_rehearsal:
             tried = without_page(self.release) if moves_uploads else self.release
-            migrations = rehearse(cluster, self.console, tried, keeps_serving=self.choices.keep_serving)
+            rehearsal = partial(rehearse, cluster, self.console, tried, keeps_serving=self.choices.keep_serving)
+            migrations = rehearse_with_copy(
+                cluster, self.console, self.release, rehearsal, has_backup=bool(self.backup)
+            )
         try:
             switch.begin()
             if moves_uploads:

@@ -113,6 +113,7 @@ class Rehearsal:
     aliases: Sequence[str] = ()  # of the databases that they change
     are_additions: bool = False
     obstacles: Sequence[str] = ()  # to a rollback
+    deletes_data: bool = False  # True if they drop a table or a column
     flaws: Mapping[str, str] = field(default_factory=dict)  # of the page
     untried: Sequence[str] = ()  # sentences about what could not run in isolation
     lost_columns: Sequence[str] = ()
@@ -134,6 +135,7 @@ class Migrations(NamedTuple):
     names: Sequence[str]
     aliases: Sequence[str]
     needs_hold: bool
+    are_additions: bool
 
 
 def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serving: bool) -> Migrations | None:
@@ -156,8 +158,8 @@ def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serv
         warnings = _announce_lock(console, found)
     if found.obstacles:
         warnings.append(f"a rollback will not be possible: {'; '.join(found.obstacles)}.")
-    _confirm(console, warnings)
-    return Migrations(found.names, found.aliases, holds)
+    _confirm(console, warnings, is_loss=found.deletes_data)
+    return Migrations(found.names, found.aliases, holds, found.are_additions)
 
 
 def rehearse_first(cluster: Cluster, console: Console, release: Release) -> None:
@@ -178,9 +180,11 @@ def _warn(console: Console, warnings: Sequence[str]) -> None:
         console.note(f"Warning: {warning}")
 
 
-def _confirm(console: Console, warnings: Sequence[str]) -> None:
+def _confirm(console: Console, warnings: Sequence[str], *, is_loss: bool) -> None:
     _warn(console, warnings)
-    if warnings:
+    if is_loss:
+        console.confirm_loss("Apply these migrations, which delete data")
+    elif warnings:
         console.confirm("Continue")
 
 

@@ -7,12 +7,13 @@ from collections.abc import Sequence
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import holding, wait_for_replication
+from litefs_django.deploy.rollout.keeping_copy import note_copy, warn_of_missing_copy
 from litefs_django.deploy.rollout.moving_uploads import check_uploads, without_page
 from litefs_django.deploy.rollout.trying import Rehearsal, page_arguments, report_rehearsal
 
@@ -46,7 +47,7 @@ def stop_left_behind(cluster: Cluster, console: Console, release: Release) -> No
             _stop(cluster, old, release)
 
 
-def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Release) -> None:
+def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Release, *, has_backup: bool) -> None:
     """Try the migrations and the page while the old release serves. Only that release can open the mount."""
     size = int(primary.ask("size_of_databases"))
     require_space(cluster, _COPIES * size, "The rehearsal needs", [primary])
@@ -55,13 +56,28 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
             files = primary.task_on_copies(release.id, layout.EXPORTED, "database_files")
             positions = cluster.positions(primary)
             existing = [name for name in files if name in positions and positions[name].txid]
+            second = int(primary.ask("date", "+%s"))
             primary.change("export_databases", primary.facts.current, *existing)
             has_uploads = release.shares_uploads and check_uploads(cluster, release, layout.EXPORTED)
             page = page_arguments(without_page(release) if has_uploads else release)
             found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page)
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe rehearsal has failed. No node was stopped.") from error
-    report_rehearsal(cluster, console, release, from_json(Rehearsal, found))
+    rehearsal = from_json(Rehearsal, found)
+    report_rehearsal(cluster, console, release, rehearsal)
+    if rehearsal.deletes_data:
+        console.confirm_loss(f"Warning: {'; '.join(rehearsal.obstacles)}.\nApply these migrations")
+    if rehearsal.names or has_uploads:
+        try:
+            name = primary.task_on_copies(
+                release.id, layout.EXPORTED, "keep_exported", second=second, databases=existing
+            )
+        except Unreachable:
+            raise
+        except DeployError as error:
+            warn_of_missing_copy(console, str(error), is_harmless=has_backup or rehearsal.are_additions)
+        else:
+            note_copy(console, primary, name)
 
 
 def stop_all(cluster: Cluster, console: Console, release: Release) -> None:

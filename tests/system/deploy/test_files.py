@@ -83,7 +83,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     moment = passed_second()
     change(machines, 1, "passport", "a mistake")
     later_url = upload(machines, "later")
-    assert project.deploy("restore", moment, "--noinput").endswith("Healthy.\n")
+    assert project.deploy("restore", moment, "--noinput", "--accept-data-loss").endswith("Healthy.\n")
     wait_for_content(machines, url, "after the cut")
     assert request(machines, 1, later_url)[0] == 404
     assert upload(machines, "new") not in (url, later_url)
@@ -93,7 +93,7 @@ def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines
     project.manage("makemigrations", "--name=stars")
     project.append("guestbook/migrations/0002_stars.py", WRITE_IN_TRIAL)
     assert "Trying the migrations" in project.deploy("--noinput")
-    project.deploy("rollback", "--noinput")
+    project.deploy("rollback", "--noinput", "--accept-data-loss")
     target = machines.directory / "downloaded"
     project.deploy("download", str(target))
     assert "later" not in texts_in(target / "db.sqlite3")

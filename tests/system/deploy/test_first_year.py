@@ -172,7 +172,7 @@ def undo_a_migration(project: Project, machines: Machines) -> None:
     project.replace(MODELS, '    note = models.TextField(default="")\n', "")
     project.manage("makemigrations")
     project.next_release()
-    project.deploy("--noinput")
+    project.deploy("--noinput", "--accept-data-loss")
     assert request(machines, BY_NAME, text="later")[0] == 200
     assert "'2999-01-01 00:00' is in the future" in project.deploy("restore", "2999-01-01 00:00", code=1)
     output = project.deploy("restore", moment, answers="y\n")
@@ -228,11 +228,11 @@ def test_recovery_with_obstacles(deployed: Project, machines: Machines) -> None:
     deployed.replace(SETTINGS, "admin@10.0.0.2", "root@10.0.0.5")
     deployed.replace(MODELS, '    note = models.TextField(default="")\n', "")
     deployed.manage("makemigrations", "--name=no_note")
-    with deployed.interrupted("abandon-lost"):
+    with deployed.interrupted("abandon-lost", "--accept-data-loss"):
         machines.wait_for(3, "test -e /srv/litefs-site/unswitched")
     for number in (3, 4, 5):
         machines.wait_for(number, "flock -n /run/litefs-deploy/lock true")
-    assert deployed.deploy("abandon-lost", "--noinput").endswith("Healthy.\n")
+    assert deployed.deploy("abandon-lost", "--noinput", "--accept-data-loss").endswith("Healthy.\n")
     assert page(machines, 4)["release"] == first
     (deployed.path / "guestbook/migrations/0002_no_note.py").unlink()
     deployed.append(MODELS, '    note = models.TextField(default="")')
@@ -261,7 +261,7 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     assert "starts with release" in project.deploy()
     assert texts(machines, 1) == ["kept"]
     assert "3.13" in machines.run(1, MANAGE.replace("manage.py", "--version"))
-    project.deploy("rollback", "--noinput")
+    project.deploy("rollback", "--noinput", "--accept-data-loss")
 
     venv = machines.run(1, "readlink /srv/litefs-site/current/venv")
     process = node_process(machines, 1)

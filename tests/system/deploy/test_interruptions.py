@@ -43,7 +43,7 @@ def test_the_primary_dies_between_two_migrations(deployed: Project, machines: Ma
     deployed.deploy("--noinput")
     lost = primary(machines)
     others = [number for number in (1, 2, 3) if number != lost]
-    with deployed.interrupted("rollback"):
+    with deployed.interrupted("rollback", "--accept-data-loss"):
         machines.wait_for(lost, "test -e /var/tmp/migrating")
         machines.cut_power(lost)
     machines.run(others[0], "systemctl restart litefs-site")
@@ -52,7 +52,7 @@ def test_the_primary_dies_between_two_migrations(deployed: Project, machines: Ma
         machines.run(number, GO)
     assert "litefs_deploy rollback\n" in deployed.deploy("status", code=1)
     assert "An interrupted rollback may have unapplied migrations" in deployed.deploy("--noinput", code=1)
-    output = deployed.deploy("rollback", "--noinput", code=1)  # a machine is down
+    output = deployed.deploy("rollback", "--noinput", "--accept-data-loss", code=1)  # a machine is down
     assert "Migrations to unapply: guestbook.0002_stars." in output
     assert re.search(f"as they were before are in \\S+ on web{lost}, or else", output)
     assert [page(machines, number)["release"] for number in others] == [1, 1]

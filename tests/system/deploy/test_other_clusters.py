@@ -111,7 +111,7 @@ def undo_a_mistake(project: Project, machines: Machines) -> None:
     project.deploy("download", str(machines.directory / "data"))
     assert texts_in(machines.directory / "data/db.sqlite3") == ["mistake"]
     assert "Data: as of " in project.deploy("restore", moment, "--dry-run")
-    with project.interrupted("restore", moment):
+    with project.interrupted("restore", moment, "--accept-data-loss"):
         machines.wait_for(1, "test -e /srv/litefs-site/unswitched")
     second_url = upload(machines, "since")
     assert request(machines, 1, first_url)[0] == 404

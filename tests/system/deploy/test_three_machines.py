@@ -317,7 +317,7 @@ def interrupt_rollback(project: Project, machines: Machines) -> None:
     """The computer vanishes while the primary unapplies. All machines switch without it."""
     first = primary(machines)
     assert "Migrations to unapply: guestbook.0002_stars." in project.deploy("rollback", "--dry-run")
-    with project.interrupted("rollback"):
+    with project.interrupted("rollback", "--accept-data-loss"):
         machines.wait_for(first, "test -e /var/tmp/migrating")
     machines.run(first, GO)
     for number in (1, 2, 3):

@@ -111,7 +111,7 @@ def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> 
     check_urls(machines, urls, 1)
 
     # The last release has written this part of the backup.
-    assert project.deploy("restore", moment, "--noinput").endswith("Healthy.\n")
+    assert project.deploy("restore", moment, "--noinput", "--accept-data-loss").endswith("Healthy.\n")
     assert texts(machines, 1) == ["first"]
     assert [request(machines, 1, url)[0] for url in urls.values()] == [200, 404]
 
@@ -173,7 +173,7 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     delete_upload(project, "first")
     name = before[0][1][2]
     as_site(machines, primary(machines), f"printf changed > media/{name}")
-    assert project.deploy("restore", moment, "--noinput").endswith("Healthy.\n")
+    assert project.deploy("restore", moment, "--noinput", "--accept-data-loss").endswith("Healthy.\n")
     assert texts(machines, 1) == ["deleted", "first", "second"]
     check_urls(machines, urls, *numbers)
     assert request(machines, 1, deleted_url)[0] == 404

@@ -89,5 +89,5 @@ def restore_to_before_migrations(project: Project, machines: Machines) -> None:
     assert "needs an entry" in output
     assert "The site would not start. Nothing was changed." in output
     assert "first" in request(machines, 1)[1]
-    assert project.deploy("restore", with_an_entry, "--noinput").endswith("Healthy.\n")
+    assert project.deploy("restore", with_an_entry, "--noinput", "--accept-data-loss").endswith("Healthy.\n")
     assert request(machines, 1, text="refers to the first topic")[0] == 200

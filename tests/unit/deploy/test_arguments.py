@@ -55,7 +55,7 @@ def test_a_subcommand_and_its_values(line: str, values: dict[str, Any]) -> None:
         ("deploy --noinput", "A deploy needs none."),
         ("createsuperuser", "`litefs_deploy manage createsuperuser`"),
         ("loaddata shop.json", "`litefs_deploy manage loaddata`"),
-        ("restore", "required: TIME"),
+        ("stop web1 --accept-data-loss", "unrecognized arguments: --accept-data-loss"),
         ("--dry-run remove web2", "unrecognized arguments: --dry-run"),
         ("--node=web1", "unrecognized arguments: --node"),
         ("--update", "unrecognized arguments: --update"),

@@ -4,7 +4,7 @@ import pytest
 from django.db import migrations, models
 from django.db.migrations.operations.base import Operation
 
-from litefs_django.deploy.on_machine.migrations import are_additions, obstacles
+from litefs_django.deploy.on_machine.migrations import are_additions, deletes_data, obstacles
 
 
 def migration(*operations: Operation) -> migrations.Migration:
@@ -46,6 +46,13 @@ def test_changed_field(field: models.CharField[str, str], is_addition: bool) -> 
     changing = migrations.Migration("0012_alter_user_first_name_max_length", "auth")
     changing.operations = [migrations.AlterField("Group", "name", field)]
     assert are_additions([changing]) == is_addition
+
+
+def test_only_an_app_with_tables_loses_data() -> None:
+    removal = migration(migrations.RemoveField("a", "b"))
+    assert deletes_data(removal, [("shop", "0001")])
+    assert not deletes_data(removal, [("auth", "0001")])
+    assert not deletes_data(migration(migrations.RunSQL("a")), [("shop", "0001")])
 
 
 def test_changed_field_in_a_replaced_migration() -> None:

@@ -38,7 +38,7 @@ def test_the_rehearsal_on_exported_databases(checkout: Checkout, app: str, is_pe
     assert (files, found["flaws"]) == (["db.sqlite3"], {"page": "was requested"})
     assert ("sessions.0001_initial" in found["names"]) == is_pending
     assert "admin.0001_initial" not in found["names"]
-    assert not checkout.machine.exists()
+    assert (checkout.machine / "db.sqlite3").exists()  # for the task keep_exported
 
 
 @pytest.mark.parametrize("fallbacks", [[], ["old"]])

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.install import binary
+from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, CopiedFile, KeptCopy
 from litefs_django.deploy.layout import HOST_SUFFIX, MACHINE_FORMAT, OLDEST_MACHINE_FORMAT, RESULT
 from litefs_django.deploy.packing.release import Release
 
@@ -24,6 +25,7 @@ MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": 
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
 _UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
+_UNNOTICED |= {"confirm_copy", "receive_copy"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
 _TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
@@ -80,6 +82,16 @@ def code_of(id: str) -> str:
     return str(manifest(id)["venv"]) if id else ""
 
 
+def kept_copy(kind: str, second: int) -> KeptCopy:
+    return KeptCopy(kind=kind, second=second, files={"db": CopiedFile(size=1, txid=1, sha256="")})
+
+
+def _name(manifest: str) -> str:
+    copy = KeptCopy.parse(manifest)
+    assert copy is not None
+    return copy.name
+
+
 @dataclass
 class Disk:
     current: str
@@ -102,6 +114,7 @@ class Disk:
     has_timers: bool = True  # False while those of another release than the running one are installed
     boot: int = 0
     temporary: set[str] = field(default_factory=set)
+    copies: set[str] = field(default_factory=set)  # their manifests
     # A power cut ends these.
     is_on: bool = True
     is_locked: bool = False
@@ -134,6 +147,7 @@ class World:
         self.is_unsettled = False  # the data has changed, and no machine is switched to its release
         self.has_new_writes = False  # since the restore
         self.reverse_fails = False
+        self.deletes_data = False  # a new migration
         self.fails_on_restored_data = False  # a migration
         self.is_told_to_repeat = False  # by the last command, after Ctrl-C
         self.fault, self.fault_at = "", -1
@@ -285,10 +299,12 @@ class World:
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
             case "run":
                 return RESULT + json.dumps(["k"])
+            case "list_copies":
+                return "\n".join(self.disks[name].copies)
             case "status":
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
-        constants |= {"pass_second": str(self.position)}  # each write takes a second
+        constants |= dict.fromkeys(["pass_second", "date"], str(self.position))  # each write takes a second
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
@@ -388,6 +404,10 @@ class World:
                 disk.hosts, disk.retired = arguments[1].replace("\n", " "), "".join(arguments[2:])
             case "move_data" if self.primary in ("", name) and not any(map(self.runs, set(self.names) - {name})):
                 self.wrongs.add("the only running copy of the data is moved aside")
+            case "confirm_copy":
+                disk.copies.add(kept_copy(BEFORE_MIGRATION, self.position).as_json())
+            case "receive_copy":
+                disk.copies |= {it for other in self.disks.values() for it in other.copies if _name(it) == arguments[0]}
             case "needs_update":
                 return "" if disk.is_updated else "yes"
             case "start_reader":
@@ -435,7 +455,7 @@ class World:
         migrations = MIGRATIONS[code_of(release)]
         if command[0] == "env" and task == "plan_way_back":
             return RESULT + json.dumps({"names": migrations if self.is_backup_half_migrated else [], "obstacles": []})
-        if command[0] == "env" and task not in ("database_files", "rehearse_exported"):
+        if command[0] == "env" and task not in ("database_files", "rehearse_exported", "keep_exported"):
             # The backup is from before the migrations.
             return f"{RESULT}{json.dumps(not migrations)}"
         if command[-1].startswith("--task="):
@@ -462,7 +482,13 @@ class World:
                 self.undone.add(migration)
         if task == "rehearse_restored" and self.fails_on_restored_data:
             raise Failed("needs a row")
-        if task in ("copy_all", "restore_copies"):
+        if task == "restore_kept" and arguments["name"] not in map(_name, self.disks[name].copies):
+            raise Failed("the copy is missing")
+        if task == "keep_before_restore":
+            if len(self.restored) == 1:
+                self.wrongs.add("the undo has half of a restore")
+            self.disks[name].copies.add(kept_copy(BEFORE_RESTORE, self.position).as_json())
+        if task in ("copy_all", "restore_copies", "restore_kept"):
             self.disks[name].temporary.add(task)
         costs = {
             "is_measured": True,
@@ -472,6 +498,7 @@ class World:
             "lock": 0,
             "are_additions": False,
             "obstacles": [],
+            "deletes_data": self.deletes_data,
             "aliases": [],
         }
         return {
@@ -479,7 +506,10 @@ class World:
             "check_undo": {"error": "", "unproved": [], "migrations": []},
             "copy_all": {},
             "database_files": ["db"],
+            "keep_before_restore": self.position,
+            "keep_exported": kept_copy(BEFORE_MIGRATION, self.position).name,
             "known_migrations": migrations,
+            "prepare_copy": kept_copy(BEFORE_MIGRATION, self.position).name,
             "plan_way_back": {"names": later, "obstacles": [], "own_code": [it for it in later if it == "python"]},
             "rehearse": {"flaws": {}, "names": pending, **costs},
             "read_state": {"applied": {"default": [[it] for it in self.applied]}, "has_backup": True} | _TIME_ZONE,
@@ -487,6 +517,7 @@ class World:
             "rehearse_first": [],
             "rehearse_restored": [],
             "restore_copies": {"files": ["first", "second"], "lines": [], "moment": moment},
+            "restore_kept": {"files": ["first", "second"], "lines": [], "moment": arguments.get("name")},
             "sizes": {"default": [1, 1]},
             "trial": {
                 "flaws": {},
