@@ -17,6 +17,18 @@ _EXAMPLES = 3  # file names for each machine
 _MAX_DIRECTORIES = 200  # for which the advice is worked out
 
 
+def check_unlisted(console: Console, deployed: Release, release: Release) -> None:
+    """Ask before the release hides the files of a directory that is no longer in DIRECTORIES."""
+    listed = [*release.directories, *release.shared.values()]
+    if hidden := [name for name in deployed.directories if not any(map(Path(name).is_relative_to, listed))]:
+        console.insist(
+            f'LITEFS_DEPLOY["DIRECTORIES"] no longer has {", ".join(hidden)}, so the site would lack the files there, '
+            f"and could not write new ones. The machines keep the files in {layout.DIRECTORIES}. "
+            "To go on, deploy in a terminal, without --noinput.",
+            "Deploy nevertheless",
+        )
+
+
 def check_hidden(cluster: Cluster, console: Console, release: Release, project: Path) -> None:
     """Ask before the first read-only release hides the files that the site has written into earlier ones."""
     old = [machine for machine in cluster.machines if machine.facts.is_too_old]

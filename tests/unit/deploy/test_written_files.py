@@ -67,6 +67,14 @@ def test_the_question_about_written_files(tmp_path: Path) -> None:
     check("listed", directories=["logs"], shared={"invoices": "invoices"})
 
 
+def test_the_question_about_a_directory_that_is_no_longer_listed(tmp_path: Path) -> None:
+    console = Disks(Disk(tmp_path / "web1", tmp_path / "state")).console
+    deployed = Mock(directories=["logs", "data/a"])
+    written_files.check_unlisted(console, deployed, Mock(directories=["logs"], shared={"data": "data"}))
+    with pytest.raises(DeployError, match="no longer has data/a, so"):
+        written_files.check_unlisted(console, deployed, Mock(directories=["logs", "data/a/b"], shared={}))
+
+
 def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
     write(tmp_path / "data", dict.fromkeys(["a", "scans/b", "scans.txt", "site.db", "site.db-wal", "secrets"], ""))
     site = Mock(project=tmp_path, deploy=replace(DEPLOY, directories=[]))
