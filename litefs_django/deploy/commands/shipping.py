@@ -23,6 +23,7 @@ from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.moving_uploads import check_sharing, hidden_directories
+from litefs_django.deploy.rollout.written_files import check_unlisted
 
 _ARCHIVE = "release.tar.gz"
 
@@ -62,6 +63,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         release = _pack(deployment, clearance, checked.builder, secrets, choices)
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
+            check_unlisted(deployment.console, clearance.deployed_release, release)
         installing.claim_machines(cluster, secrets)
         backup = redacted(deployment.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
         rollout = Rollout(
