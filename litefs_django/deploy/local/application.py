@@ -76,9 +76,10 @@ def static_files() -> dict[str, Path]:
     """Return the real path of each file that collectstatic would collect, and of the others in STATIC_ROOT, by name."""
     found: dict[str, str] = {}
     if apps.is_installed("django.contrib.staticfiles"):
+        ignored = apps.get_app_config("staticfiles").ignore_patterns  # type: ignore[attr-defined]
         for finder in finders.get_finders():
             with suppress(OSError):  # the checks report a missing directory
-                for name, storage in finder.list([]):
+                for name, storage in finder.list(ignored):
                     prefix = getattr(storage, "prefix", None) or ""
                     found.setdefault(os.path.join(prefix, name), storage.path(name))
     if settings.STATIC_ROOT:
