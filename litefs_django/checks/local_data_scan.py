@@ -1,4 +1,4 @@
-"""Data of a site that would stay on one node. `litefs_check --site` reports it before the move.
+"""Data of a site that would stay on one node. `litefs_check --site` reports it for nodes set up by hand.
 
 Warnings with an id are those of system checks. The others matter only for the move, so Django does not repeat them.
 """
@@ -8,9 +8,8 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
-import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from enum import Enum
 from pathlib import Path
@@ -26,11 +25,9 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import dbbackup_warnings, own_connection_warnings, package_warnings
+from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.checks.threads import load_applications, thread_warnings
-
-SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
 _LOCAL_SERVER = re.compile(
@@ -58,21 +55,19 @@ def local_data_warnings() -> list[CheckMessage]:
         *dbbackup_warnings(),
         *package_warnings(),
         *thread_warnings(),
-        *own_connection_warnings(),
         *_find_data_files(),
         *_find_data_directories(),
         *_find_other_directories(),
         *_find_local_servers(),
         *_find_secret_key(),
         *_find_old_databases(),
-        *_find_cron_jobs(),
     ]
 
 
 def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
     """Return the system checks' warnings that a deploy shows. Django skips them, because LiteFS is disabled there."""
     load_applications()
-    warnings = [*dbbackup_warnings(), *thread_warnings(), *own_connection_warnings()]
+    warnings = [*dbbackup_warnings(), *thread_warnings()]
     if not has_one_node:
         warnings += [*engine_warnings(), *package_warnings()]
     if has_several_processes:
@@ -104,7 +99,7 @@ def _find_data_files() -> Iterator[CheckMessage]:
                 "a service that all nodes use."
             )
         else:
-            hint = "Put the index on a shared disk, rebuild it regularly on each node, or use a search service."
+            hint = _sharing_hint()
         yield Warning(f"{origin}: {str(path)!r} is a {kind.value}, which LiteFS does not replicate.", hint=hint)
 
 
@@ -259,47 +254,6 @@ def _find_old_databases() -> Iterator[CheckMessage]:
                 "copies old data, without an error.",
                 hint=f"If you have not imported it yet, run litefs_import. Then rename it. {_backup_hint()}",
             )
-
-
-def _find_cron_jobs() -> Iterator[CheckMessage]:
-    """Find lines in crontabs that run commands of this project, or that open its databases."""
-    base = str(_base_directory())
-    for crontab, line in _cron_lines():
-        words = re.split(r"[\s'\";&|<>]+", line)
-        command = re.search(r"manage\.py +(?!litefs_)([a-z]\w*)", line)
-        if command and base in line:
-            if current_setup().uses_deploy:
-                hint = f'List {command[1]!r} with its arguments and its time in LITEFS_DEPLOY["SCHEDULE"].'
-            else:
-                hint = f"Install the line on all nodes, with: manage.py litefs_on_primary {command[1]}"
-            yield Warning(
-                f"{crontab} runs {command[0]!r} on this machine only. If it writes, it fails on a replica.",
-                hint=hint,
-            )
-        for path in _database_files():
-            if str(path) in words or (base in line and path.name in words):
-                yield Warning(
-                    f"{crontab} uses {str(path)!r}, which no longer changes once the site is on LiteFS.",
-                    hint=_backup_hint(),
-                )
-
-
-def _cron_lines() -> Iterable[tuple[str, str]]:
-    """Yield each line of this user's crontab and of the system's, with the name of the crontab."""
-    texts = {}
-    with suppress(OSError):  # there is no cron
-        result = subprocess.run(["crontab", "-l"], capture_output=True, text=True, errors="replace", check=False)
-        texts["crontab -l"] = result.stdout
-    for place in SYSTEM_CRONTABS:
-        try:
-            paths = list(place.iterdir()) if place.is_dir() else [place]
-        except OSError:  # on hardened machines, only root may list /etc/cron.d
-            continue
-        for path in paths:
-            with suppress(OSError):
-                texts[str(path)] = path.read_text(errors="replace")
-    for name, text in texts.items():
-        yield from ((name, line) for line in text.splitlines() if not line.lstrip().startswith("#"))
 
 
 def _database_files() -> dict[Path, str]:

@@ -12,7 +12,6 @@ from django.core.checks import CheckMessage, Warning
 from django.utils.module_loading import import_string
 
 from litefs_django.checks.base import also_check, valid_settings
-from litefs_django.checks.other_packages import scheduler_warnings
 from litefs_django.jobs import job_of
 
 _ID = "litefs_django.W016"
@@ -51,5 +50,3 @@ def thread_warnings() -> Iterator[CheckMessage]:
             'litefs_run --on-primary). If every process needs these threads, silence "litefs_django.W016".',
             id=_ID,
         )
-    else:
-        yield from scheduler_warnings()  # one may start only under a certain server, or run without a thread

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from django.template.defaultfilters import pluralize
-
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.errors import Refusals
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
-from litefs_django.deploy.packing.release import Release, ReleaseBuilder, digest
+from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.project.loading import Loader
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -41,34 +39,18 @@ class Clearance:
         self.deployed_release: Release | None = None  # None before the first deploy
         self.deployed: DeployedSecrets | None = None  # of that release
         self.refusals = Refusals()
-        self.warnings: list[str] = []  # a later deploy only counts these; the thread of `preflight` appends, too
-        self.lasting: list[str] = []  # warnings that each deploy prints
+        self.warnings: list[str] = []  # the thread of `preflight` appends, too
         self.needs_env_file = False  # True if a warning advises a variable in that file
         self.next_runs: list[str] = []  # a line for each scheduled command
 
-    @property
-    def known_warnings(self) -> list[str]:
-        """The digests that the new release stores, so that the next deploy can only count these warnings."""
-        return sorted(map(digest, self.warnings))
-
-    def report(self, *, shows_all: bool) -> None:
-        """Print the warnings. Unless `shows_all`, only count those that the deployed release had, too."""
+    def report(self) -> None:
+        """Print the warnings, also if there are refusals."""
         console = self._deployment.console
         env_file = self._deployment.cluster.deploy.env_file
-        if self.refusals and console.verbosity < 2:
-            # The warnings would bury the errors at each attempt.
-            if count := len(self.warnings) + len(self.lasting):
-                console.note(f"{count} warning{pluralize(count)}, which --verbosity 2 shows.")
-            return
-        known = self.deployed_release.known_warnings if self.deployed_release and not shows_all else ()
-        new = [text for text in self.warnings if digest(text) not in known]
-        for text in (*new, *self.lasting):
+        for text in self.warnings:
             console.note(f"Warning: {self.without_unwritten_file(text)}")
         if self.deployed is None and self.needs_env_file and not exists(self._deployment.environment_path):
             console.note(f"There is no {env_file} yet. If you create it, add it to .gitignore.")
-        count = len(self.warnings) - len(new)
-        if count:
-            console.note(f"{count} known warning{pluralize(count)}, which --dry-run shows.")
         for text in self.next_runs:
             console.note(text)
 

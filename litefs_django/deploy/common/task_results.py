@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -20,6 +19,5 @@ def read_result(output: str) -> Any:
 
 
 def check_texts(messages: Iterable[CheckMessage]) -> list[str]:
-    """Return the texts of the messages that are not silenced. They stay the same, so a later deploy knows them."""
-    texts = (str(message).removeprefix("?: ") for message in messages if not message.is_silenced())
-    return sorted({re.sub(" at 0x[0-9a-f]+>", ">", text) for text in texts})
+    """Return the texts of the messages that are not silenced."""
+    return sorted({str(message).removeprefix("?: ") for message in messages if not message.is_silenced()})

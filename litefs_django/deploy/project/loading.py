@@ -114,6 +114,10 @@ class Loader:
             loaded = further
         return loaded
 
+    def load_once(self, text: str, without_debug: Sequence[str] = ()) -> LoadedSettings:
+        """Run the text, and make up no variable. DEBUG stays false in the modules with the files `without_debug`."""
+        return self._load(text, {}, without_debug)
+
     def _load_with_guess(self, text: str, failed: LoadedSettings) -> LoadedSettings | None:
         """Make up one more variable. Return the result of the first guess that helps, or None."""
         for name, value in _guesses(failed):
@@ -130,9 +134,14 @@ class Loader:
             raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {env_file}.")
         return loaded
 
-    def _load(self, text: str, stand_ins: Mapping[str, str]) -> LoadedSettings:
+    def _load(self, text: str, stand_ins: Mapping[str, str], without_debug: Sequence[str] = ()) -> LoadedSettings:
         """Run the settings offline. If they fail because they were refused a service, run them again online."""
-        request = {"text": text, "filename": str(self.project / layout.SETTINGS_FILE), "base": base_module(text)}
+        request = {
+            "text": text,
+            "filename": str(self.project / layout.SETTINGS_FILE),
+            "base": base_module(text),
+            "without_debug": without_debug,
+        }
         loader = self.having(stand_ins)
 
         def load(isolation: Isolation) -> LoadedSettings:

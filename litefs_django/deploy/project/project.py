@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import json
 import os
 import re
 from collections.abc import Collection, Iterator
@@ -12,23 +13,30 @@ from pathlib import Path
 
 from django.apps import apps
 
+from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.development_data import local_databases, local_uploads
 from litefs_django.deploy.node_settings import shared_directories
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.project_files import ProjectFiles
 from litefs_django.deploy.project.loading import LoadedSettings
+from litefs_django.deploy.project.settings_file import SettingsFile
 
 # Settings whose paths the site only reads, or which the machines replace.
 _NOT_WRITTEN = re.compile(
-    "^DATABASES$|STATIC|TEMPLATE|LOCALE|FIXTURE|WEBPACK|TAILWIND|WHITENOISE"
+    "^DATABASES$|STATIC|TEMPLATE|LOCALE|FIXTURE|WEBPACK|TAILWIND|WHITENOISE|GEOIP"
     # Only as whole words: INVITE and CONTEST contain them, too.
     "|(^|_)(VITE|COMPRESS(OR)?|(LIB)?SASS|(PY|UNIT)?TEST(S|ING)?)(_|$)"
 )
+_CACHE_IN_FILES = re.compile(r"\.filebased\.|^diskcache\.")
+# Placeholders, and the logs and cached values of runserver, which git may not ignore.
+_NO_CONTENT = re.compile(r"^\.|^readme|\.log(\.[\d-]+)?$|\.djcache$", re.IGNORECASE)
 _OF_JAVASCRIPT = {"node_modules", "dist", "build"}
 DATABASE_EXTENSIONS = (".sqlite3", ".sqlite", ".db")
 # Matches the first word of their places in the settings.
-LOGS_AND_CACHES = re.compile(r"(LOG(S|GING|GER)?(FILES?|DIR|PATH)?|CACHES)(_|\b)")
+LOGS_AND_CACHES = re.compile(r"(LOG(S|GING|GER)?(FILES?|DIR|PATH)?|CACHES?|(FILE_UPLOAD_)?TE?MP)(_|\b)")
+# The place of an index of Whoosh or Xapian, in the settings of django-haystack.
+SEARCH_INDEX = re.compile(r'HAYSTACK_CONNECTIONS\[[^]]*\]\["PATH"\]')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +50,26 @@ class Project:
     deploy: DeploySettings
     loaded: LoadedSettings  # the machines' settings, loaded from the checkout
     foreign: Collection[Path] = ()  # the files with the secrets of other deployments
+
+    @classmethod
+    def of_deployment(cls, file: SettingsFile, root: Path, deploy: DeploySettings, loaded: LoadedSettings) -> Project:
+        return cls(
+            directory=file.project,
+            root=root,
+            deployment=file.name,
+            file=file.path.name,
+            deploy=deploy,
+            loaded=loaded,
+            foreign=[file.project / Path(other.env_file).expanduser() for other in file.others()],
+        )
+
+    def silences(self, code: str) -> bool:
+        """Return True if the settings silence the check with this code, like "W107"."""
+        return f"litefs_django.{code}" in self.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
+
+    def has_content(self, path: Path) -> bool:
+        """Return True if the release has files at or below this path, other than placeholders."""
+        return path in self._release_content
 
     def path(self, name: str) -> Path:
         """Return the absolute path for a name in the settings, which may be relative to manage.py."""
@@ -123,12 +151,20 @@ class Project:
     def named_paths(self) -> Iterator[tuple[str, str, Path]]:
         """Yield the paths in the project that the settings name, like `LoadedSettings.texts`."""
         for name, place, text in self.loaded.texts():
-            is_path = text.startswith(("/", "sqlite:///")) or (name == "LOGGING" and place.endswith('["filename"]'))
+            is_path = text.startswith(("/", "sqlite:///")) or self._is_always_written(place)
             if not is_path or not text.isprintable():
                 continue
             path = self.path(text.removeprefix("sqlite:///"))
             if is_in_project(path, self.root):
                 yield name, place, path
+
+    def _is_always_written(self, place: str) -> bool:
+        """Return True for the place of a log, a search index or a cache in files. Its path may be relative."""
+        caches = self.loaded.values.get("CACHES", {})
+        in_files = [alias for alias, cache in caches.items() if _CACHE_IN_FILES.search(str(cache.get("BACKEND")))]
+        is_cache = place in [f'CACHES[{json.dumps(alias)}]["LOCATION"]' for alias in in_files]
+        is_log = place.startswith("LOGGING[") and place.endswith('["filename"]')
+        return is_cache or is_log or bool(SEARCH_INDEX.fullmatch(place))
 
     @cached_property
     def written_paths(self) -> dict[str, Path]:
@@ -138,6 +174,9 @@ class Project:
         found = {}
         for name, place, path in self.named_paths():
             parts = path.relative_to(self.root).parts
+            if SEARCH_INDEX.fullmatch(place) and has_only_data(path, self.directory):
+                found[place] = path  # also if git tracks an index
+                continue
             if _NOT_WRITTEN.search(name) or path in excluded or _OF_JAVASCRIPT.intersection(parts):
                 continue
             if written := self._written_path(path, is_log=name == "LOGGING"):
@@ -146,8 +185,8 @@ class Project:
 
     @cached_property
     def _release_content(self) -> set[Path]:
-        """The release's files, except for placeholders, and the directories above them."""
-        content = (path for path in self.files.shipped.values() if not path.name.lower().startswith((".", "readme")))
+        """The release's files, except for placeholders and output, and the directories above them."""
+        content = (path for path in self.files.shipped.values() if not _NO_CONTENT.search(path.name))
         return {above for path in content for above in (path, *path.parents)}
 
     def _written_path(self, path: Path, *, is_log: bool) -> Path | None:

@@ -11,7 +11,8 @@ import os
 import sys
 import traceback
 from collections.abc import Mapping
-from types import ModuleType
+from functools import partial
+from types import FrameType, ModuleType
 from typing import Any
 
 from litefs_django._litefs.config.plain_values import as_plain
@@ -24,8 +25,20 @@ def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
     return {name: as_plain(value) for name, value in namespace.items() if name.isupper()}
 
 
-def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
-    """Run the text as a module that imports the settings `base`. Return the fields of `LoadedSettings`."""
+def _turn_debug_off(files: list[str], frame: FrameType, event: str, argument: object) -> Any:
+    """Set DEBUG to False in the modules with these files, as a function for sys.settrace()."""
+    if frame.f_globals.get("__file__") not in files:
+        return None
+    if frame.f_globals.get("DEBUG"):
+        frame.f_globals["DEBUG"] = False
+    return partial(_turn_debug_off, files)
+
+
+def _trace(text: str, filename: str, base: str, without_debug: list[str]) -> dict[str, Any]:
+    """Run the text as a module that imports the settings `base`. Return the fields of `LoadedSettings`.
+
+    In the modules with the files `without_debug`, DEBUG becomes false before each line.
+    """
     isolation = Isolation.inherited()
     variables: list[str] = []
     opened: list[str] = []
@@ -48,6 +61,8 @@ def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
             own.update(_settings(vars(sys.modules[base])))
         return module
 
+    if without_debug:
+        sys.settrace(partial(_turn_debug_off, without_debug))
     # os.getenv(), os.environ.get() and the operator "in" all call this method.
     type(os.environ).__getitem__ = on_variable  # type: ignore[method-assign]
     sys.addaudithook(on_event)

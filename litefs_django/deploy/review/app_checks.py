@@ -26,6 +26,7 @@ from litefs_django.checks.setups import uploads_directory
 from litefs_django.checks.storages import file_fields, media_prefixes
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.registry import LoadedSite, site_checks
 
 _DERIVED = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json")  # not the owner's assets
 # By name, because the deploy may not import the app `files`, which is a layer above it (pyproject.toml).
@@ -63,8 +64,11 @@ def _fixed_directory(field: FileField) -> str:
     return posixpath.dirname(before_date).strip("/")
 
 
-def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    """Check who can read the uploads. The hints name `file`, the deployment's settings file."""
+@site_checks.register
+def check_uploads(site: LoadedSite) -> Iterator[Finding]:
+    """Check who can read the uploads."""
+    deploy = site.deploy
+    file = site.file
     yield from _check_mixed_storages()
     if not hasattr(settings, "SITE_URLCONF"):  # the site does not use our views for uploads
         return
@@ -83,7 +87,7 @@ def _check_login() -> Iterator[Finding]:
     with suppress(ImportError):  # a middleware may need PACKAGES, which only the machines have
         if import_string("litefs_django.files.signed_storage.requires_login")():
             yield Finding(
-                "W121",
+                "W110",
                 'LoginRequiredMiddleware also applies to "PUBLIC_UPLOADS": a URL without a signature needs a login.',
                 "If visitors need such a file, link to its signed file.url, or write a view with "
                 "@login_not_required for its directory that calls litefs_django.files.static.serve.",
@@ -151,13 +155,14 @@ def _check_mixed_storages() -> Iterator[Finding]:
         yield Finding("E127", message, "Use the default storage there. The deploy moves the existing files.")
 
 
-def check_debugging_tools(domain: str) -> Iterator[Finding]:
+@site_checks.register
+def check_debugging_tools(site: LoadedSite) -> Iterator[Finding]:
     """Find the tools that show queries and requests to an anonymous visitor."""
     exposed = []
     with suppress(NoReverseMatch):
         if reverse("silk:summary") and not getattr(settings, "SILKY_AUTHENTICATION", False):
             exposed.append("Silk")
-    if _shows_debug_toolbar(domain):
+    if _shows_debug_toolbar(site.deploy.domains[0]):
         exposed.append("The Debug Toolbar")
     for name in exposed:
         hint = 'Install it, its middleware and its URLs only under "if DEBUG:", or let it require a login.'
@@ -183,12 +188,13 @@ def _shows_debug_toolbar(domain: str) -> bool:
         return False
 
 
-def check_schedule(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+@site_checks.register
+def check_commands(site: LoadedSite) -> Iterator[Finding]:
     """Find commands in SCHEDULE that cannot run."""
-    for line in deploy.schedule:
+    for line in site.deploy.schedule:
         if problem := _command_problem(*shlex.split(line)):
             message = f'LITEFS_DEPLOY["SCHEDULE"]: {line!r} cannot run: {problem}'
-            yield Finding("E103", message, f'In {file}, write what follows "manage.py", like "clearsessions".')
+            yield Finding("E103", message, f'In {site.file}, write what follows "manage.py", like "clearsessions".')
 
 
 def _command_problem(name: str, *arguments: str) -> str:

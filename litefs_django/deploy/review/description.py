@@ -27,12 +27,13 @@ from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.checks.setups import is_shared
 from litefs_django.checks.storages import disk_storages
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
+from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.common.site import SiteSettings
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.review import app_checks, mail_checks
+from litefs_django.deploy.review import app_checks, mail_checks  # noqa: F401  # registers the checks
 from litefs_django.deploy.review.findings import Description, Finding
+from litefs_django.deploy.review.registry import LoadedSite, site_checks
 
 _NOT_SHOWN = (
     "mail.E001",  # W112 has the fix
@@ -49,34 +50,31 @@ def describe(
     """
     litefs = _online_settings()
     copy = Path(root)
-    has_one_node = len(litefs.cluster.data_nodes) == 1
-    errors, warnings = _system_checks(has_one_node=has_one_node, has_several_processes=has_several_processes)
+    errors, warnings = _other_checks()
     options = {**settings.LITEFS_DEPLOY, "ENV_FILE": env_file}  # type: ignore[misc]
     deploy = parse_deploy_settings(json.loads(json.dumps(options, default=str)))  # as the command has read them
     storages = {place: Path(storage.location) for place, storage in disk_storages().items()}
     inside = {place: os.path.relpath(path, copy) for place, path in storages.items() if _is_in_release(path, copy)}
     home = str(Path.home())
     foreign = {place: str(path).replace(home, "~", 1) for place, path in storages.items() if place not in inside}
-    findings = [
-        *_check_databases(copy, deploy.directories, file),
-        *app_checks.check_uploads(deploy, file),
-        *app_checks.check_debugging_tools(deploy.domains[0]),
-        *app_checks.check_schedule(deploy, file),
-        *mail_checks.check_mail(deploy, file),
-        *mail_checks.check_alerts(litefs.alerts, deploy, file),
-        *_check_records(deploy, file),
-    ]
+    site = LoadedSite(
+        copy=copy,
+        deploy=deploy,
+        file=file,
+        alerts=litefs.alerts,
+        has_one_node=len(litefs.cluster.data_nodes) == 1,
+        has_several_processes=has_several_processes,
+    )
     description = Description(
         site=_site_settings(litefs, copy, _not_uploads([*storages.values(), *deploy.directories])),
         nodes={node.name: node.is_witness for node in litefs.cluster.nodes},
         replicated=[database.alias for database in litefs.databases],
         errors=errors,
         warnings=warnings,
-        findings=findings,
+        findings=site_checks.run(site),
         storages=inside,
         foreign_storages=foreign,
         uncollected_files=app_checks.uncollected_files(copy, static_root or ""),
-        modules=sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
     )
     return asdict(description)
 
@@ -92,8 +90,8 @@ def _online_settings() -> LiteFSSettings:
     return litefs
 
 
-def _system_checks(*, has_one_node: bool, has_several_processes: bool) -> tuple[list[str], list[str]]:
-    """Run Django's system checks, and return the texts of the errors and of the warnings."""
+def _other_checks() -> tuple[list[str], list[str]]:
+    """Run the system checks of Django and of the site's apps. Return the texts of errors and warnings."""
     # Since Django 6.1, the checks of models may connect to each database, which the isolation refuses for a server.
     engines = [str(database.get("ENGINE")) for database in settings.DATABASES.values()]
     has_server = not all(re.search("sqlite|spatialite|litefs", engine) for engine in engines)
@@ -101,8 +99,15 @@ def _system_checks(*, has_one_node: bool, has_several_processes: bool) -> tuple[
     errors = [message for message in run_checks(databases=databases) if message.is_serious()]
     messages = run_checks(databases=databases, include_deployment_checks=True)
     warnings = [message for message in messages if message not in errors and message.id not in _NOT_SHOWN]
-    warnings += cluster_warnings(has_one_node=has_one_node, has_several_processes=has_several_processes)
     return check_texts(errors), check_texts(warnings)
+
+
+@site_checks.register
+def check_local_data(site: LoadedSite) -> Iterator[Finding]:
+    """Run this app's system checks for several nodes, which Django skips here because LiteFS is disabled."""
+    for warning in cluster_warnings(has_one_node=site.has_one_node, has_several_processes=site.has_several_processes):
+        code = str(warning.id).removeprefix("litefs_django.")
+        yield Finding(code, warning.msg.replace(f"{site.copy}/", ""), warning.hint or "")
 
 
 def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str]) -> SiteSettings:
@@ -157,30 +162,35 @@ def _is_in_release(path: Path, copy: Path) -> bool:
     return path.is_relative_to(copy.parent) and not path.is_relative_to(Path.home())
 
 
-def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Finding]:
+@site_checks.register
+def check_databases(site: LoadedSite) -> Iterator[Finding]:
     """Report SQLite files that would not outlive the release, such as one added after the first deploy (E101)."""
     for alias, database in other_sqlite_files().items():
         path = Path(os.path.abspath(database["NAME"]))
         # Each machine keeps such a file for itself. SQLite cannot write in a shared directory.
-        is_local = not is_shared(path) and any(path.is_relative_to(os.path.abspath(name)) for name in kept)
-        if _is_in_release(path, copy) and not is_local:
+        is_local = not is_shared(path) and any(
+            path.is_relative_to(os.path.abspath(name)) for name in site.deploy.directories
+        )
+        if _is_in_release(path, site.copy) and not is_local:
             place = f"DATABASES[{json.dumps(alias)}]"
             line = f"{place} |= {json.dumps({'ENGINE': conf.ENGINE, 'NAME': path.name})}"
-            message = f"{place} is a file of the release. The next release would not have its data."
+            message = f"{place} is a file of the release, which is read-only."
             if is_shared(path):
                 message = f"{place} is in a shared directory, where SQLite cannot write."
-            yield Finding("E101", message, f"Add to {file}:", [line])
+            yield Finding("E101", message, f"Add to {site.file}:", [line])
 
 
-def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+@site_checks.register
+def check_records(site: LoadedSite) -> Iterator[Finding]:
     """Warn if visitors would still be sent to a dead machine (W115)."""
+    deploy = site.deploy
     if len(deploy.data_nodes) > 1 and not (deploy.dns or deploy.balancer):
         yield Finding(
             "W115",
             "A dead machine keeps its DNS record. Until you remove it, visitors and webhooks that try this address "
             "first can wait for minutes, or fail.",
             f'Let the machines manage the records: run `{pip_command(["lexicon"])}`, set LITEFS_DEPLOY["DNS"] in '
-            f'{file} to your provider, like "hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use a load '
-            "balancer.",
+            f'{site.file} to your provider, like "hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use '
+            "a load balancer.",
             needs_env_file=True,
         )

@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from django.core.checks import ERROR, WARNING, CheckMessage
+
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.common.site import SiteSettings
 
 _LISTED = 8
-# With these, the release lacks files or has other settings, so its pages may fail.
-_CAUSES = ("E102", "E111", "E114", "E115")
-_EFFECT = "E126"
+_CAUSES = ("E102", "E111", "E114", "E115")  # with these, the release lacks files or has other settings
 
 
-@dataclass(frozen=True)
-class Finding:
-    """A problem of a site, with its fix. It is printed and silenced like a message of Django's system checks."""
+@dataclass
+class Finding(CheckMessage):
+    """A message of a system check, with the code that fixes the problem."""
 
     code: str  # like "E101"
     message: str
@@ -28,13 +28,12 @@ class Finding:
     needs_env_file: bool = False  # True if the hint advises a variable in the environment file
     fix: Fix | None = None  # only if there is one right answer
 
+    def __post_init__(self) -> None:
+        super().__init__(ERROR if self.is_error else WARNING, self.message, self.hint, id=f"litefs_django.{self.code}")
+
     @classmethod
     def with_fix(cls, code: str, message: str, hint: str, fix: Fix) -> Finding:
         return cls(code, message, hint, fix.lines, fix=fix)
-
-    @property
-    def id(self) -> str:
-        return f"litefs_django.{self.code}"
 
     @property
     def is_error(self) -> bool:
@@ -57,21 +56,17 @@ class Description:
     site: SiteSettings
     nodes: Mapping[str, bool]  # True for a witness
     replicated: Sequence[str]  # the aliases of the databases on LiteFS
-    errors: Sequence[str]  # of the system checks
-    warnings: Sequence[str]  # of the system checks
+    errors: Sequence[str]  # of the other system checks
+    warnings: Sequence[str]  # of the other system checks
     findings: Sequence[Finding]
     storages: Mapping[str, str]  # the directories in the release, relative to the deployed one
     foreign_storages: Mapping[str, str]  # the directories elsewhere
     uncollected_files: Sequence[str]
-    modules: Sequence[str]  # the top-level packages of the apps and the middleware
 
 
 def causes_first(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort causes first. Omit E126 only beside one of its causes, because a page can fail for other reasons."""
-    ordered = sorted(findings, key=lambda finding: (finding.code not in _CAUSES, finding.code == _EFFECT))
-    if any(finding.code in _CAUSES for finding in ordered):
-        return [finding for finding in ordered if finding.code != _EFFECT]
-    return ordered
+    """Sort by id, but begin with the errors that may cause others."""
+    return sorted(findings, key=lambda finding: (finding.code not in _CAUSES, finding.code, finding.message))
 
 
 def listing(names: Iterable[object]) -> str:

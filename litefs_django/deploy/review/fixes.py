@@ -6,13 +6,26 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review.file_checks import check_written
 from litefs_django.deploy.review.findings import Finding
-from litefs_django.deploy.review.job_checks import check_workers
+from litefs_django.deploy.review.job_checks import check_schedule
+from litefs_django.deploy.review.queue_checks import check_workers
+from litefs_django.deploy.review.settings_checks import check_local_servers
+from litefs_django.deploy.review.written_checks import check_written
+
+
+def check_needs(project: Project, storages: Mapping[str, Path]) -> list[Finding]:
+    """Return the findings about the directories, servers, workers and jobs that the settings need.
+
+    `storages` has the directory of each storage in the project. This starts no process of the site.
+    """
+    return [
+        *check_written(project, storages),
+        *check_local_servers(project),
+        *check_workers(project),
+        *check_schedule(project),
+    ]
 
 
 def find_fixes(project: Project, storages: Mapping[str, Path]) -> list[Finding]:
-    """Return the findings with a `fix`, except silenced ones. `storages` has the directory of each storage."""
-    silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
-    found = [*check_written(project, storages), *check_workers(project, project.loaded)]
-    return [finding for finding in found if finding.fix and finding.id not in silenced]
+    """Return the findings of `check_needs` that have a `fix`, except silenced ones."""
+    return [found for found in check_needs(project, storages) if found.fix and not project.silences(found.code)]

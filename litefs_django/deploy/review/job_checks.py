@@ -1,11 +1,10 @@
-"""Findings about queues and periodic jobs that nothing on the machines runs."""
+"""Findings about periodic jobs in the settings that SCHEDULE lacks."""
 
 from __future__ import annotations
 
 import re
 import shlex
 from collections.abc import Iterator, Mapping
-from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from litefs_django._litefs.config.plain_values import find_texts
@@ -15,13 +14,6 @@ from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.cron_times import as_calendar_events
 from litefs_django.deploy.review.findings import Finding, listing
 
-WORKERS = {  # the command that each app needs; Celery is no app
-    "huey.contrib.djhuey": "python manage.py run_huey",
-    "django_tasks_db": "python manage.py litefs_worker",
-    "django_q": "python manage.py qcluster",
-    "django_rq": "python manage.py rqworker",
-    "django_dramatiq": "python manage.py rundramatiq",
-}
 _FUNCTION = re.compile(r"(?P<module>[a-zA-Z_][\w.]*)[.:](?P<name>[a-zA-Z_]\w*)")
 _PLACEHOLDER = re.compile(r"<\w+>")  # `as_plain` puts this in place of an object, like "<timedelta>"
 
@@ -32,26 +24,8 @@ class _Job(NamedTuple):
     times: list[str]
 
 
-def check_workers(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
-    """Warn about a task queue without a worker (W107), and about periodic jobs that nothing runs (W131)."""
-    running = " ".join(project.deploy.workers)
-    workers = [command for app, command in WORKERS.items() if loaded.has_app(app)]
-    periodic = {name for name, record in _records(loaded) if isinstance(record, dict) and _is_beat_entry(record)}
-    if find_spec("celery") is None:  # a project's template may have settings for it
-        periodic.clear()
-    elif periodic or loaded.values.get("CELERY_BROKER_URL"):
-        workers.append(f"{_celery(project)} worker")
-    if workers and not running:
-        message = "The site has a task queue, but no worker."
-        yield Finding.with_fix("W107", message, f"Add to {project.file}:", Fix(workers=workers))
-    # The scheduler runs as `celery beat`, or in a worker with --beat or -B. --without-heartbeat is another option.
-    if periodic and not re.search(r"(?<!heart)beat\b| -B\b", running):
-        commands = [f"{_celery(project)} beat{_scheduler_option(loaded)}"]
-        if running and "celery" not in running:
-            commands.append(f"{_celery(project)} worker")
-        message = f"{listing(periodic)}: nothing on the machines runs these jobs."
-        yield Finding.with_fix("W131", message, f"Add to {project.file}:", Fix(workers=commands))
-    yield from check_schedule(project, loaded)
+def settings_with_beat_entries(loaded: LoadedSettings) -> set[str]:
+    return {name for name, record in _records(loaded) if isinstance(record, dict) and _is_beat_entry(record)}
 
 
 def _is_beat_entry(record: Mapping[str, Any]) -> bool:
@@ -59,27 +33,9 @@ def _is_beat_entry(record: Mapping[str, Any]) -> bool:
     return "task" in record and "schedule" in record and not as_calendar_events(str(record["schedule"]))
 
 
-def _celery(project: Project) -> str:
-    """Return the program, with the module that creates the site's application."""
-    for pattern in ("*/celery*.py", "*/*/celery*.py", "*/*.py"):
-        for path in sorted(project.directory.glob(pattern)):
-            if path.is_file() and b"Celery(" in path.read_bytes():
-                module = ".".join(path.relative_to(project.directory).with_suffix("").parts)
-                return f"celery --app={module.removeprefix('src.')}"
-    return "celery --app=YOUR_APP"
-
-
-def _scheduler_option(loaded: LoadedSettings) -> str:
-    """Return the option that keeps Celery from storing its times in a file, which repeats jobs after a failover."""
-    if any(name.endswith("BEAT_SCHEDULER") for name in loaded.values):
-        return ""
-    if loaded.has_app("django_celery_beat"):
-        return " --scheduler=django_celery_beat.schedulers:DatabaseScheduler"
-    return " --scheduler=celery.beat:Scheduler"
-
-
-def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding]:
+def check_schedule(project: Project) -> Iterator[Finding]:
     """Warn about jobs with a crontab's time in the settings, unless a worker or SCHEDULE names them (W131)."""
+    loaded = project.loaded
     commands = [*project.deploy.workers, *project.deploy.schedule]
     names = set()
     schedule: dict[str, str] = {}
@@ -102,10 +58,20 @@ def check_schedule(project: Project, loaded: LoadedSettings) -> Iterator[Finding
     if loaded.values.get("CRON_CLASSES") and loaded.has_app("django_cron") and "runcrons" not in " ".join(commands):
         schedule["runcrons --silent"] = "minutely"
         names.add("CRON_CLASSES")
+    if _queues_mail(loaded) and "send_queued_mail" not in " ".join(commands):
+        schedule["send_queued_mail"] = "minutely"
+        names.add("POST_OFFICE")
     if names:
         fix = Fix(schedule=schedule, settings=notes)
         message = f"{listing(names)}: nothing on the machines runs these jobs."
         yield Finding.with_fix("W131", message, f"If no worker runs them, add to {project.file}:", fix)
+
+
+def _queues_mail(loaded: LoadedSettings) -> bool:
+    """Return True if django-post-office keeps mail in the database until its command sends it."""
+    options = loaded.values.get("POST_OFFICE", {})
+    sends_itself = options.get("CELERY_ENABLED") or options.get("DEFAULT_PRIORITY") == "now"
+    return loaded.has_app("post_office") and not sends_itself
 
 
 def _find_missing_job(record: list[Any] | dict[str, Any], commands: list[str]) -> _Job | None:

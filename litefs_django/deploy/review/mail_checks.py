@@ -8,19 +8,20 @@ from dataclasses import replace
 
 from django.conf import settings
 
-from litefs_django._litefs.config.settings import AlertsConfig
 from litefs_django.checks.uses import mail_sender
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.registry import LoadedSite, site_checks
 from litefs_django.monitoring.alert_channels import BLOCKED_PORTS, is_rejected_sender
 
 _SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _SENDERS = ("DEFAULT_FROM_EMAIL", "SERVER_EMAIL")
 
 
-def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+@site_checks.register
+def check_mail(site: LoadedSite) -> Iterator[Finding]:
     """Warn about mail that would not arrive, but only if the site sends mail."""
-    for finding in _check_delivery(deploy, file, _SENDERS):
+    for finding in _check_delivery(site.deploy, site.file, _SENDERS):
         if sender := mail_sender():
             yield replace(finding, message=f"{finding.message} The site sends mail because of {sender}.")
 
@@ -55,8 +56,12 @@ def _check_delivery(deploy: DeploySettings, file: str, senders: Sequence[str]) -
         yield Finding("W112", f"Many mail services reject the sender: {values}.", hint, sender_lines)
 
 
-def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    """Warn if alerts would reach nobody."""
+@site_checks.register
+def check_alerts(site: LoadedSite) -> Iterator[Finding]:
+    """Warn if alerts would reach nobody (W114)."""
+    alerts = site.alerts
+    deploy = site.deploy
+    file = site.file
     if alerts and alerts.mail_admins:
         hint = f'Correct that in {file}, or turn LITEFS["ALERTS"]["MAIL_ADMINS"] off.'
         if not settings.ADMINS:

@@ -3,20 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from litefs_django._litefs.system.json_records import field_values, from_json
+from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
 from litefs_django.deploy.packing.import_paths import import_paths
-from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review import file_checks
-from litefs_django.deploy.review.findings import Description, Finding
-from litefs_django.deploy.review.settings_checks import SettingsChecks
+from litefs_django.deploy.review import file_checks, settings_checks  # noqa: F401  # registers the checks
+from litefs_django.deploy.review.debug_mode import find_debug_effects
+from litefs_django.deploy.review.findings import Description, Finding, causes_first
+from litefs_django.deploy.review.fixes import check_needs
+from litefs_django.deploy.review.queue_checks import missing_commands
+from litefs_django.deploy.review.registry import CopiedRelease, release_checks
+from litefs_django.deploy.review.written_checks import check_foreign
+
+
+@release_checks.register
+def check_project(release: CopiedRelease) -> Iterator[Finding]:
+    """Check the directories, servers, workers and jobs that the site needs."""
+    project = release.project
+    description = release.description
+    relative = description.storages if description else {}
+    storages = {place: Path(os.path.normpath(project.root / path)) for place, path in relative.items()}
+    yield from check_needs(project, storages)
+    yield from check_foreign(project, description.foreign_storages if description else {})
 
 
 class ReleaseReview:
@@ -40,74 +55,51 @@ class ReleaseReview:
         self.description: Description | None = None
         self.secret_key: str | None = None  # that of the release; None if its settings have none
         self.findings: list[Finding] = []  # without the silenced ones
-        self.warnings: list[str] = []  # these cannot stop a deploy
-        self._lacking_packages: list[str] = []
+        self.warnings: list[str] = []  # about the checks themselves
 
-    def run(self, refusals: Refusals, requirements: Requirements | None, *, has_several_processes: bool) -> None:
+    def run(self, refusals: Refusals, *, has_several_processes: bool) -> None:
         """Run as many checks as possible, so that the owner learns of all problems at once."""
+        project = self._project
         with refusals.collecting():
-            file_checks.check_directories(self._project)
+            file_checks.check_directories(project)
         with refusals.collecting():
-            shipped = self._check_settings(refusals)
-            self.description = self._describe(shipped, has_several_processes)
-            if requirements is not None:
-                self._lacking_packages = requirements.lacking(self.description.modules)
+            shipped = self._load_settings(refusals)
+            comparing = run_in_thread(lambda: find_debug_effects(self.loader, self._text, shipped, self._copy))
+            with refusals.collecting():  # a missing file may be the cause, so the other checks still run
+                self.description = self._describe(shipped, has_several_processes)
+            release = CopiedRelease(
+                project=project,
+                copy=self._copy,
+                shipped=shipped,
+                base=base_module(self._text),
+                environment=self._environment,
+                debug=comparing.result(),
+                description=self.description,
+            )
+            found = [*release_checks.run(release), *(self.description.findings if self.description else ())]
+            self.findings = causes_first(it for it in found if not (project.silences(it.code) and it.can_be_silenced))
         if self.description is None:  # the reason may be in the settings file
             refusals.needs_settings_file = True
-        else:
-            self._report_errors(self.description, refusals)
-        self._check_files()
-        if requirements is not None:
-            self._check_requirements(requirements, refusals)
-        silenced = self._project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
-        self.findings = [found for found in self.findings if found.id not in silenced or not found.can_be_silenced]
+            return
+        for error in self.description.errors:
+            text = f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}."
+            refusals.add(text, needs_settings_file=True)
 
-    def _check_settings(self, refusals: Refusals) -> LoadedSettings:
-        """Load, check and return the settings of the release. Give `loader` the variables that they have needed."""
-        project = self._project
-        env_file = project.deploy.env_file
+    @property
+    def other_warnings(self) -> list[str]:
+        """The warnings of Django's own system checks, and of those of the site's apps."""
+        return [text.replace(f"{self._copy}/", "") for text in self.description.warnings] if self.description else []
+
+    def _load_settings(self, refusals: Refusals) -> LoadedSettings:
+        """Load the settings of the release. Give `loader` the variables that they have needed."""
+        env_file = self._project.deploy.env_file
         shipped = self.loader.load_settings(self._text)
         self.secret_key = shipped.values.get("SECRET_KEY")
         if lines := "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins):
             fix = f"Let git ignore {env_file}, and add to {env_file}:{lines}"
             refusals.add(f"The settings need more variables. {fix}")
-        checks = SettingsChecks(project, shipped, self._copy, self._environment)
-        self.findings += checks.run(base_module(self._text))
         self.loader = self.loader.for_settings(shipped)
         return shipped
-
-    def _report_errors(self, description: Description, refusals: Refusals) -> None:
-        project = self._project
-        for error in description.errors:
-            text = f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}."
-            refusals.add(text, needs_settings_file=True)
-
-    def _check_files(self) -> None:
-        """Check the project's files, also if the release does not load: a missing file may be the cause."""
-        project = self._project
-        description = self.description
-        relative = description.storages if description else {}
-        foreign = description.foreign_storages if description else {}
-        uncollected = description.uncollected_files if description else ()
-        storages = {place: Path(os.path.normpath(project.root / path)) for place, path in relative.items()}
-        self.findings += file_checks.check_left_out(project)
-        self.findings += file_checks.check_written(project, storages)
-        self.findings += file_checks.check_kept(project)
-        self.findings += file_checks.check_foreign_storages(project, foreign)
-        self.findings += file_checks.check_assets(project, uncollected, {})
-
-    def _check_requirements(self, requirements: Requirements, refusals: Refusals) -> None:
-        if self.site is not None:
-            refusals.add(*requirements.conflicts(self.site.extras, is_asgi=self.site.is_asgi))
-        if self._lacking_packages:
-            message = "The site uses packages that the machines would not get."
-            hint = f"Add them to the dependencies for production ({requirements.source or 'requirements.txt'}):"
-            self.findings.append(Finding("E125", message, hint, self._lacking_packages))
-        elif not requirements.source:
-            message = "The project lists no dependencies, so the machines get only Django."
-            self.findings.append(Finding("W113", message, "Write a requirements.txt."))
-        for text in requirements.warnings:
-            self.findings.append(Finding("W113", text, "--dry-run -v 2 prints what pip gets."))
 
     def _unpack(self) -> Loader:
         """Copy the release, create the directories in which the site writes, and return a loader for the copy."""
@@ -121,7 +113,7 @@ class ReleaseReview:
         return loader.having(self._environment)
 
     def _describe(self, shipped: LoadedSettings, has_several_processes: bool) -> Description:
-        """Run the task `describe`, and store `site`, its findings and its warnings. Raise DeployError."""
+        """Run the task `describe`, and store `site`. Raise DeployError."""
         project = self._project
         deploy = project.deploy
         try:
@@ -149,10 +141,9 @@ class ReleaseReview:
             deploy=deploy,
             environment=self._environment,
             import_paths=self._import_paths,
+            missing_workers=missing_commands(project),
             **field_values(description.site),
         )
-        self.findings += description.findings
-        self.warnings += [warning.replace(f"{self._copy}/", "") for warning in description.warnings]
         if reason := shipped.online_reason or project.loaded.online_reason:
             self.warnings.append(
                 f"The settings were loaded with the network and {deploy.env_file}. The site has failed without a "

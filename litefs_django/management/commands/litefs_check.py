@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
+from textwrap import indent
 
 from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
 from django.core.management.base import CommandParser
@@ -21,17 +22,13 @@ from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_disabled_node, check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
 from litefs_django.checks.setups import Setup, current_setup
-from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message
+from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message, find_manage_py
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 # The system checks of each subject have the tag "litefs_" and its name.
 SUBJECTS = ("settings", "project", "machine", "binary", "directories", "port")
 # These warnings are about alerts, so their fix ends with a test.
 _COMMANDS = {f"litefs_django.{code}": TEST_ALERTS for code in ("W050", "W051", "W052")}
-_FOR_A_DEPLOY = (
-    "These fixes are for litefs_deploy. LITEFS and LITEFS_DEPLOY belong in litefs_settings.py, which it writes. For "
-    "nodes that you set up by hand, or your own LiteFS, write their settings first, and run this command again."
-)
 
 
 class Command(LiteFSCommand):
@@ -45,13 +42,12 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--site",
             action="store_true",
-            help="Only list what would stay on one node. This also works before the site has LITEFS.",
+            help="Only check the site, as a deploy does. This also works before the site has LITEFS.",
         )
 
     def handle(self, *, format: str, site: bool, verbosity: int, **options: object) -> None:
         if site:
-            problems = _as_findings("site", local_data_warnings())
-            findings = problems or [Finding("ok", "site", "no data found that would stay on one node")]
+            findings = _site_findings() or [Finding("ok", "site", "no data found that would stay on one node")]
         else:
             findings = list(_findings())
         count = Counter(finding.level for finding in findings)
@@ -62,8 +58,6 @@ class Command(LiteFSCommand):
             for finding in findings:
                 if verbosity > 0 or finding.level != "ok":
                     self._show(finding)
-            if site and count["warning"] and current_setup() is Setup.BEFORE_DEPLOY:
-                self.log(f"\n{_FOR_A_DEPLOY}")
             self.log(f"\n{_pluralize(count['error'], 'error')}, {_pluralize(count['warning'], 'warning')}.")
         if count["error"]:
             sys.exit(1)
@@ -74,7 +68,25 @@ class Command(LiteFSCommand):
         message = f"({id}) {finding.message}" if id else finding.message
         self.stdout.write(f"{style(finding.level.ljust(7))}  {finding.subject.ljust(11)}  {message}")
         if finding.hint:
-            self.stdout.write(f"{'':22}Fix: {finding.hint}")
+            self.stdout.write(indent(f"Fix: {finding.hint}", " " * 22))
+
+
+def _site_findings() -> list[Finding]:
+    """Return the findings of a deploy. Nodes that it does not set up need other fixes, and so other checks."""
+    has_deploy_settings = os.path.exists("litefs_settings.py")
+    is_for_deploy = has_deploy_settings or current_setup() is Setup.BEFORE_DEPLOY
+    # The deploy's checks need the checkout, and their isolation needs Unix.
+    if not is_for_deploy or conf.is_enabled() or sys.platform == "win32":
+        return _as_findings("site", local_data_warnings())
+    from litefs_django.deploy.review.checkout import review_checkout
+
+    review = review_checkout(find_manage_py("litefs_check --site").parent)
+    findings = [Finding("error", "site", text) for text in review.refusals]
+    for found in review.findings:
+        findings.append(replace(_as_finding("site", found), hint="\n    ".join([found.hint, *found.lines])))
+    if review.first_lines:
+        findings.append(Finding("ok", "site", f"The first deploy writes these settings:{review.first_lines}"))
+    return findings + [Finding("ok", "site", text) for text in review.notes]
 
 
 def _findings() -> Iterator[Finding]:

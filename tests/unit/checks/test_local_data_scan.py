@@ -1,4 +1,4 @@
-"""Data that would stay on one node, in the files of a project."""
+"""Data that would stay on one node, in a project for nodes set up by hand."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from io import StringIO
 from pathlib import Path
@@ -16,10 +15,10 @@ from django.core.management import call_command
 from django.test import override_settings
 from pytest_django import Settings
 
-from litefs_django.checks import local_data_scan
 from tests.unit.configuring import OURS, TWO_NODES, Configure
 
 STOCK = "django.db.backends.sqlite3"
+BY_HAND = TWO_NODES | {"ENABLED": False}
 KEY = "0123456789abcdefghijklmnopqrstuvwxyz"
 
 
@@ -32,17 +31,14 @@ def create(path: Path, table: str = "django_migrations") -> Path:
 
 
 @pytest.fixture
-def project(tmp_path: Path, settings: Settings, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> Path:
+def project(tmp_path: Path, settings: Settings, configure: Configure) -> Path:
     """A site before its move, with nothing that would stay behind except its database."""
     base = tmp_path / "mysite"
     settings.BASE_DIR = base
     settings.SECRET_KEY = KEY
     settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
     # After the others: `settings` replaces the object on which `configure` sets and restores them.
-    configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": create(base / "db.sqlite3")})
-    (tmp_path / "bin").mkdir()
-    monkeypatch.setenv("PATH", str(tmp_path / "bin"))  # without crontab
-    monkeypatch.setattr(local_data_scan, "SYSTEM_CRONTABS", (tmp_path / "crontab", tmp_path / "cron.d"))
+    configure(BY_HAND, default={"ENGINE": STOCK, "NAME": create(base / "db.sqlite3")})
     return base
 
 
@@ -62,11 +58,10 @@ def messages() -> list[str]:
 
 @pytest.mark.slow
 def test_before_and_after_the_settings(project: Path, configure: Configure) -> None:
-    """It needs neither LITEFS nor a cluster."""
     assert [id for id, _ in findings()] == ["W001"]
     with override_settings(SILENCED_SYSTEM_CHECKS=["litefs_django.W001"]):
         assert findings() == [("", "no data found that would stay on one node")]
-    configure({"ENABLED": False}, default=OURS)
+    configure(BY_HAND, default=OURS)
     assert findings() == [("", "no data found that would stay on one node")]
 
 
@@ -112,7 +107,7 @@ def test_open_connections_keep_their_locks(project: Path) -> None:
 
 def test_unusual_settings(project: Path, settings: Settings, configure: Configure) -> None:
     settings.SECRET_KEY, settings.MEDIA_ROOT, settings.TRUSTED_HOSTS = KEY.encode(), None, ["localhost"]
-    configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": create(project / "data" / "db.sqlite3")})
+    configure(BY_HAND, default={"ENGINE": STOCK, "NAME": create(project / "data" / "db.sqlite3")})
     create(project / "data" / "backups" / "monday.sqlite3")
     (message,) = messages()
     assert "and also 'backups'" in message
@@ -144,7 +139,7 @@ def test_directories_beside_the_database(project: Path, settings: Settings, conf
     (project / "data" / "media" / "picture.png").touch()
     settings.MEDIA_ROOT = str(project / "data" / "media")
     assert messages() == []
-    configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": str(create(project / "data" / "db.sqlite3"))})
+    configure(BY_HAND, default={"ENGINE": STOCK, "NAME": str(create(project / "data" / "db.sqlite3"))})
     finding = f"'{project}/data' contains a database, and also 'assets', 'empty'. LiteFS replicates only the database."
     assert messages() == [finding]
     configure(TWO_NODES, default=OURS)
@@ -208,59 +203,13 @@ def test_old_database(project: Path, configure: Configure) -> None:
     """Once the site uses LiteFS, a file of the same name misleads other programs."""
     create(project / "data" / "db.sqlite3")
     create(project / "old.sqlite3")
-    configure({"ENABLED": False}, default=OURS)
+    configure(BY_HAND, default=OURS)
     assert messages() == ["no data found that would stay on one node"]
     configure(TWO_NODES, default=OURS)
     assert [message.partition(" is not the database on LiteFS")[0] for message in messages()] == [
         f"DATABASES[\"default\"]: '{project}/db.sqlite3'",
         f"DATABASES[\"default\"]: '{project}/data/db.sqlite3'",
     ]
-
-
-CRONTAB = """
-# 0 1 * * * {base}/manage.py commented_out
-0 2 * * * cd {base} && .venv/bin/python manage.py clearsessions
-0 3 * * * {base}/manage.py litefs_on_primary clearsessions
-0 4 * * * /srv/other/manage.py clearsessions
-0 5 * * * sqlite3 {base}/db.sqlite3 ".backup '/backup/monday.sqlite3'"
-0 6 * * * cp /srv/other/db.sqlite3 /backup/
-"""
-
-
-def test_cron_jobs(project: Path) -> None:
-    program = project.parent / "bin" / "crontab"
-    program.write_text(f"#!/bin/sh\n/bin/cat <<'END'\n{CRONTAB.format(base=project)}END\n")
-    program.chmod(0o755)
-    system = project.parent / "cron.d" / "backup"
-    system.parent.mkdir()
-    system.write_text(f"0 1 * * * root cd {project} && gzip --keep db.sqlite3\n")
-    assert messages() == [
-        "crontab -l runs 'manage.py clearsessions' on this machine only. If it writes, it fails on a replica.",
-        f"crontab -l uses '{project}/db.sqlite3', which no longer changes once the site is on LiteFS.",
-        f"{system} uses '{project}/db.sqlite3', which no longer changes once the site is on LiteFS.",
-    ]
-
-
-def test_crontab_in_another_encoding(project: Path) -> None:
-    program = project.parent / "bin" / "crontab"
-    program.write_text(f"#!/bin/sh\nprintf '# caf\\351\\n0 2 * * * {project}/manage.py clearsessions\\n'\n")
-    program.chmod(0o755)
-    assert len(messages()) == 1
-
-
-def test_cron_directory_that_cannot_be_listed(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error is a fake, because root can list every directory."""
-    iterdir = Path.iterdir
-
-    def list_or_fail(path: Path) -> Iterator[Path]:
-        if path.name == "cron.d":
-            raise PermissionError(path)
-        yield from iterdir(path)
-
-    (project.parent / "cron.d").mkdir()
-    (project.parent / "crontab").write_text(f"0 2 * * * root {project}/manage.py clearsessions\n")
-    monkeypatch.setattr(Path, "iterdir", list_or_fail)
-    assert len(messages()) == 1
 
 
 def test_unreadable_file(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,6 @@ from django.core.management import call_command
 from pytest_django import Settings
 
 from litefs_django import conf
-from litefs_django.checks import local_data_scan
 from litefs_django.checks.caches_sessions_uploads import upload_warnings
 from litefs_django.checks.configuration import check_settings, check_voters, engine_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
@@ -64,34 +63,24 @@ def test_the_hint_for_another_engine(
 
 
 @pytest.fixture
-def site(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) -> Path:
+def site(tmp_path: Path, settings: Settings) -> Path:
     """A project with each kind of data whose fix depends on the set-up."""
-    for name in ("exports", "media", "bin"):
+    for name in ("exports", "media"):
         (tmp_path / name).mkdir()
     settings.BASE_DIR = tmp_path
     settings.EXPORTS = tmp_path / "exports"
     settings.MEDIA_ROOT = tmp_path / "media"
     (tmp_path / "key").write_text(site_settings.SECRET_KEY)
-    crontab = f"0 2 * * * {tmp_path}/manage.py clearsessions\n0 3 * * * cp {tmp_path}/db.sqlite3 /backup"
-    (tmp_path / "crontab").write_text(crontab)
-    monkeypatch.setenv("PATH", str(tmp_path / "bin"))  # without crontab
-    monkeypatch.setattr(local_data_scan, "SYSTEM_CRONTABS", (tmp_path / "crontab",))
     return tmp_path
 
 
 @pytest.mark.parametrize(
     ("litefs", "engine", "right", "wrong"),
     [
-        (
-            {},
-            STOCK,
-            ['LITEFS_DEPLOY["SHARED_DIRECTORIES"]', '["SCHEDULE"]', ".env.production", "belong in litefs_settings.py"],
-            [conf.ENGINE, 'LITEFS["SHARED', "litefs_on_primary", "Copy the file"],
-        ),
-        (TWO_NODES, conf.ENGINE, ['LITEFS["SHARED', "litefs_on_primary", '["BACKUP"]'], ["DEPLOY", "litefs_deploy"]),
-        (OWN, conf.ENGINE, ["DatabaseStorage", "litefs_export"], ["SHARED_DIRECTORIES", "BACKUP", "litefs_deploy"]),
+        (TWO_NODES, conf.ENGINE, ['LITEFS["SHARED'], ["DEPLOY", "litefs_deploy"]),
+        (OWN, conf.ENGINE, ["DatabaseStorage"], ["SHARED_DIRECTORIES", "BACKUP", "litefs_deploy"]),
     ],
-    ids=["deploy", "by hand", "own LiteFS"],
+    ids=["by hand", "own LiteFS"],
 )
 def test_the_fixes_on_a_developers_computer(
     site: Path, configure: Configure, litefs: dict[str, Any], engine: str, right: list[str], wrong: list[str]

@@ -28,7 +28,6 @@ class Scheduler(threading.Thread):
 
 def test_each_kind_of_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_START_TIME", 0.01)
-    monkeypatch.setattr(threads, "scheduler_warnings", list)
     scheduler, timer = Scheduler(), threading.Timer(3600, later)
     scheduler.has_ended = has_ended = threading.Event()
     started = [scheduler, timer, threading.Thread(target=partial(poll, has_ended))]

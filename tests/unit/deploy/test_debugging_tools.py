@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from django.http import HttpRequest
 from django.test import override_settings
@@ -28,7 +30,8 @@ async def never_async(request: HttpRequest) -> bool:
 def find(callback: object, middleware: list[str]) -> list[str]:
     config = {"SHOW_TOOLBAR_CALLBACK": callback}
     with override_settings(ROOT_URLCONF=__name__, MIDDLEWARE=middleware, DEBUG_TOOLBAR_CONFIG=config):
-        return [finding.message for finding in check_debugging_tools("example.com")]
+        site = Mock(deploy=Mock(domains=["example.com"]))
+        return [finding.message for finding in check_debugging_tools(site)]
 
 
 @pytest.mark.parametrize("callback", [always, always_async, f"{__name__}.always", lambda request: "1"])

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.db.models import FileField
@@ -92,12 +93,12 @@ CASES = {
         hints={
             "_as_lost_database E112",
             "_as_lost_files E112",
-            "_as_lost_queue E112",
+            "as_lost_queue E112",
             "_as_lost_storage E101",
-            "_as_uncollected E113",
+            "check_uncollected E113",
             "_check_copies E117",
-            "_check_databases E101",
-            "_check_sources E114",
+            "check_databases E101",
+            "check_sources E114",
             "check_left_out E111",
             "check_uploads E121",
         },
@@ -111,7 +112,6 @@ CASES = {
                 {MEDIA}
                 INSTALLED_APPS += ["wagtail.documents", "rest_framework"]
                 SECRET_KEY = os.environ["SHOP_KEY"]
-                SITE_URL = "http://localhost:8000/shop/"
                 CELERY_BROKER_URL = "redis://localhost:6379/0"
                 LOGGING = {{"version": 1, "handlers": {{"file": {{"class": "logging.FileHandler", "delay": True}}}}}}
                 LOGGING["handlers"]["file"] |= {{"filename": "/var/log/shop/site.log", "level": "ERROR"}}
@@ -120,27 +120,26 @@ CASES = {
                     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
             """,
             "shop/production.py": 'from .settings import *\nREGION = "west"',
-            "celery/__init__.py": "",
-            "shop/views.py": "from django.core.mail import send_mail",
+            "celery/__init__.py": "class Celery:\n    conf = type('Conf', (), {'beat_schedule': {}})",
+            "shop/celery.py": "import celery\napp = celery.Celery()",
+            "shop/urls.py": "from django.core.mail import send_mail",
             MACHINES: 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True\nDEBUG = True',
             **WAGTAIL,
         },
         hints={
-            "_as_local_urls W120",
-            "_check_debug E116",
+            "check_debug E116",
             "_check_delivery W112",
             "_check_documents W111",
-            "_check_log_files E130",
-            "_check_module E115",
-            "_check_requirements E125",
-            "_check_secret_key E117",
+            "_check_log_files E112",
+            "check_module E115",
+            "check_secret_key E117",
             "check_local_servers E119",
             "check_workers W107",
         },
         changes="DEBUG DEFAULT_FROM_EMAIL MAILERS EMAIL_BACKEND EMAIL_HOST EMAIL_HOST_PASSWORD EMAIL_HOST_USER "
         "EMAIL_PORT EMAIL_USE_TLS LOGGING PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
-        "SERVER_EMAIL SITE_URL WORKERS",
-        values={"PAYMENTS": "live", "SECRET_KEY_FALLBACKS": "generated", "SITE_URL": "https://site.test/shop/"},
+        "SERVER_EMAIL WORKERS DIRECTORIES",
+        values={"PAYMENTS": "live", "SECRET_KEY_FALLBACKS": "generated"},
     ),
     "uploads outside of the project": Case(
         files={
@@ -148,7 +147,7 @@ CASES = {
             MACHINES: 'WAGTAILDOCS_SERVE_METHOD = "redirect"',
             **WAGTAIL,
         },
-        hints={"check_directories", "_check_documents E121", "check_foreign_storages E124"},
+        hints={"check_directories", "_check_documents E121", "check_foreign E124"},
         changes="MEDIA_ROOT WAGTAILDOCS_SERVE_METHOD",
     ),
 }
@@ -172,8 +171,6 @@ def apply(checkout: Checkout, hint: str, lines: list[str]) -> None:
         replace(checkout, MACHINES, "from shop.settings import *", code)
     elif "replace the line that sets it" in hint:
         replace(checkout, SETTINGS, "DEBUG = True", code)
-    elif "dependencies for production" in hint:
-        checkout.add({"requirements.txt": code})
     elif lines:
         assert MACHINES in hint
         checkout.add({MACHINES: code})
@@ -215,14 +212,11 @@ def test_hints_end_their_problems_and_change_nothing_else(checkout: Checkout, ca
 
 
 @pytest.mark.exhaustive
-def test_old_output_of_collectstatic_gets_no_code(checkout: Checkout) -> None:
+def test_old_output_of_collectstatic_is_ignored(checkout: Checkout) -> None:
     """In STATICFILES_DIRS, it would give the admin the files of an old Django."""
     checkout.add({SETTINGS: 'STATIC_ROOT = BASE_DIR / "collected"', "collected/site.css": ""})
     checkout.add({"collected/admin/css/base.css": "/* old */"})
-    result = checkout.deploy(*FIRST, "--dry-run")
-    ((_, text, lines),) = [hint for hint in hints_of(result) if hint[0] == "W132"]
-    assert (result.refusal, lines) == ("", [])
-    assert "old output of collectstatic, such as admin/css/base.css" in text
+    assert checkout.deploy(*FIRST, "--dry-run").refusal == ""
 
 
 @pytest.mark.slow
@@ -239,7 +233,7 @@ def test_the_new_media_url_is_not_below_static_url(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, static_url: str
 ) -> None:
     def lines() -> list[str]:
-        findings = app_checks.check_uploads(parse_deploy_settings(DEPLOY), MACHINES)
+        findings = app_checks.check_uploads(Mock(deploy=parse_deploy_settings(DEPLOY), file=MACHINES))
         return [line for finding in findings if finding.code == "E121" for line in finding.lines]
 
     monkeypatch.setattr(app_checks, "file_fields", lambda: [FileField()])

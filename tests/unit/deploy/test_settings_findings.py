@@ -13,15 +13,18 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
+from django.utils.module_loading import import_string
 
 from litefs_django._litefs.config.plain_values import as_plain
 from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review import app_checks, file_checks, job_checks
+from litefs_django.deploy.review import app_checks, file_checks, job_checks, written_checks
 from litefs_django.deploy.review.cron_times import as_calendar_events
 from litefs_django.deploy.review.findings import Finding, causes_first
-from litefs_django.deploy.review.settings_checks import SettingsChecks, check_local_servers
+from litefs_django.deploy.review.fixes import check_needs, find_fixes
+from litefs_django.deploy.review.registry import LoadedSite
+from litefs_django.deploy.review.settings_checks import check_local_servers
 from litefs_django.huey import DatabaseHuey
 
 calls: list[object] = []
@@ -48,14 +51,8 @@ class Site:
         path = self.directory
         return Project(directory=path, root=path, deployment="", file="", deploy=deploy, loaded=loaded)
 
-    @property
-    def checks(self) -> SettingsChecks:
-        project = self.project
-        return SettingsChecks(project, project.loaded, self.directory, {})
-
-    def check_workers(self) -> Iterable[Finding]:
-        project = self.project
-        return job_checks.check_workers(project, project.loaded)
+    def check_schedule(self) -> Iterable[Finding]:
+        return job_checks.check_schedule(self.project)
 
     def follow(self, findings: Iterable[Finding]) -> list[str]:
         """Run the lines of the findings, and return their ids."""
@@ -73,10 +70,10 @@ def test_the_lines_run_the_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[st
         ("0 5 * * *", "django.core.management.call_command", ["check"], {"tags": ["models"]}),
     ]
     site = Site(tmp_path, CRONJOBS=jobs, ANY_NAME={"a": {"call": name, "when": "0 6 * * *", "args": [1]}})
-    assert site.follow(site.check_workers()) == ["W131"]
-    assert list(site.check_workers()) == []
+    assert site.follow(site.check_schedule()) == ["W131"]
+    assert list(site.check_schedule()) == []
     deploy = site.project.deploy
-    assert "E103" not in [each.code for each in app_checks.check_schedule(deploy, "")]
+    assert list(app_checks.check_commands(LoadedSite(copy=tmp_path, deploy=deploy, file=""))) == []
     times = ["*-*-* *:00/5", "*-*-* 00:00", "Mon *-*-* 04:00", "*-*-* 05:00", "*-*-* 06:00"]
     assert list(deploy.schedule.values()) == times
     calls.clear()
@@ -89,49 +86,29 @@ def test_the_lines_run_the_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[st
 @pytest.mark.parametrize("arguments", [[timedelta(days=30)], {"ages": [timedelta(days=30)]}])
 def test_no_code_for_a_job_with_an_object(tmp_path: Path, arguments: object) -> None:
     site = Site(tmp_path, CRONJOBS=[("@daily", "shop.jobs.cleanup", arguments)])
-    (finding,) = site.check_workers()
+    (finding,) = site.check_schedule()
     assert "shop.jobs.cleanup" in str(finding)
     assert site.follow([finding]) == ["W131"]
     assert not site.project.deploy.schedule
     site.values["LITEFS_DEPLOY"]["SCHEDULE"] = {"shell -c 'from shop.jobs import cleanup; cleanup(30)'": "daily"}
-    assert list(site.check_workers()) == []
+    assert list(site.check_schedule()) == []
 
 
 def test_a_job_that_the_schedule_has(tmp_path: Path) -> None:
     jobs = [("@daily", "django.core.management.call_command", [name]) for name in ("clearsessions", "report")]
     site = Site(tmp_path, CRONJOBS=jobs, CRON_CLASSES=["shop.cron.Job"], INSTALLED_APPS=["django_cron"])
     site.values["LITEFS_DEPLOY"]["SCHEDULE"] = {"clearsessions": "weekly"}
-    site.follow(site.check_workers())
+    site.follow(site.check_schedule())
     own, report, classes = site.project.deploy.schedule
     assert (own, "report" in report, classes) == ("clearsessions", True, "runcrons --silent")
-    assert list(site.check_workers()) == []
+    assert list(site.check_schedule()) == []
 
 
-@pytest.mark.parametrize(
-    ("workers", "codes"), [([], ["W107", "W131"]), (["work"], ["W131"]), (["celery worker --beat"], [])]
-)
-def test_the_lines_for_celery(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: list[str], codes: list[str]
-) -> None:
-    (tmp_path / "config").mkdir()
-    (tmp_path / "config/celery_app.py").write_text("app = Celery('shop')")
-    site = Site(tmp_path, CELERY={"beat_schedule": {"report": {"task": "shop.tasks.report", "schedule": object()}}})
-    site.values["LITEFS_DEPLOY"]["WORKERS"] = list(workers)
-    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: None)
-    assert list(site.check_workers()) == []
-    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
-    assert site.follow(site.check_workers()) == codes
-    added = {" ".join(each.split()[:3]) for each in site.project.deploy.workers if each not in workers}
-    assert added == {f"celery --app=config.celery_app {word}" for word in ("worker", "beat") if codes}
-    assert list(site.check_workers()) == []
-
-
-def test_a_heartbeat_is_not_beat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
-    site = Site(tmp_path, CELERY_BEAT_SCHEDULE={"report": {"task": "shop.tasks.report", "schedule": 60}})
-    site.values["LITEFS_DEPLOY"]["WORKERS"] = ["celery -A shop worker --without-heartbeat"]
-    assert site.follow(site.check_workers()) == ["W131"]
-    assert list(site.check_workers()) == []
+def test_queued_mail(tmp_path: Path) -> None:
+    site = Site(tmp_path, INSTALLED_APPS=["post_office"])
+    assert site.follow(site.check_schedule()) == ["W131"]
+    assert site.project.deploy.schedule == {"send_queued_mail": "minutely"}
+    assert list(site.check_schedule()) == []
 
 
 TIMES = {
@@ -157,12 +134,67 @@ def test_systemd_accepts_the_times() -> None:
     subprocess.run(["systemd-analyze", "calendar", "--", *events], check=True, capture_output=True)
 
 
-@pytest.mark.parametrize("machines", ["a", "abc"])
-def test_a_queue_in_a_file_moves_into_the_database(tmp_path: Path, machines: str) -> None:
-    site = Site(tmp_path, machines, HUEY={"huey_class": "huey.SqliteHuey", "filename": tmp_path / "queue/tasks.db"})
-    assert site.follow(file_checks.check_written(site.project, {})) == ["E112"]
-    assert site.values["HUEY"] == {"huey_class": f"{DatabaseHuey.__module__}.DatabaseHuey"}
-    assert list(file_checks.check_written(site.project, {})) == []
+@pytest.mark.parametrize(
+    ("huey", "code"),
+    [
+        ({"huey_class": "huey.SqliteHuey"}, "E112"),
+        ({"huey_class": "huey.SqliteHuey", "filename": "{}/queue/tasks.db"}, "E112"),
+        ({"huey_class": "huey.FileHuey", "path": "{}/queue"}, "E112"),
+        ({"url": "redis://localhost:6379/1"}, "E119"),
+        (None, "E119"),
+    ],
+)
+def test_a_queue_moves_into_the_database(tmp_path: Path, huey: dict[str, str] | None, code: str) -> None:
+    (tmp_path / "huey.db").touch()  # Huey creates it at import
+    site = Site(tmp_path, INSTALLED_APPS=["huey.contrib.djhuey"])
+    site.values["LITEFS_DEPLOY"]["WORKERS"] = ["python manage.py run_huey"]
+    if huey:
+        site.values["HUEY"] = {key: value.format(tmp_path) for key, value in huey.items()}
+    assert site.follow(find_fixes(site.project, {})) == [code]
+    assert check_needs(site.project, {}) == []
+    options = site.values["HUEY"]
+    assert import_string(options.pop("huey_class")) is DatabaseHuey
+    DatabaseHuey("site", **options)  # it accepts the keys of the other class
+
+
+def test_an_instance_of_huey(tmp_path: Path) -> None:
+    site = Site(tmp_path, HUEY="<SqliteHuey>")  # as `as_plain` shows it
+    assert find_fixes(site.project, {}) == []
+    assert site.follow(check_needs(site.project, {})) == ["E112"]
+    assert check_needs(site.project, {}) == []
+
+
+def test_a_queue_on_another_machine_stays(tmp_path: Path) -> None:
+    assert check_needs(Site(tmp_path, HUEY={"connection": {"host": "10.0.0.9"}}).project, {}) == []
+
+
+def test_relative_paths_of_an_index_and_a_cache(tmp_path: Path) -> None:
+    for name in ("index/_MAIN_1.toc", "cache/a.djcache"):  # git does not ignore them
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    caches = {
+        "default": {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache", "LOCATION": "cache"},
+        "other": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "table"},
+    }
+    site = Site(tmp_path, CACHES=caches, HAYSTACK_CONNECTIONS={"default": {"PATH": "index"}})
+    site.follow(find_fixes(site.project, {}))
+    assert (site.project.deploy.shared_directories, site.project.deploy.directories) == (["index"], ["cache"])
+    assert check_needs(site.project, {}) == []
+
+
+def test_an_index_outside_of_the_project(tmp_path: Path) -> None:
+    site = Site(tmp_path, HAYSTACK_CONNECTIONS={"default": {"PATH": "/var/lib/index"}})
+    assert [finding.code for finding in written_checks.check_foreign(site.project, {})] == ["E124"]
+
+
+def test_the_listed_directories_do_not_overlap(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    values = {"DATA_DIR": data, "LOG_DIR": data / "logs", "EXPORTS": data / "exports", "OLD": data / "exports/old"}
+    site = Site(tmp_path, **values, LOGGING={"handlers": {"file": {"filename": data / "site.log"}}})
+    site.follow(find_fixes(site.project, {}))
+    deploy = site.project.deploy
+    assert (deploy.shared_directories, sorted(deploy.directories)) == (["data/exports"], ["data/logs", "logs"])
+    assert check_needs(site.project, {}) == []
 
 
 @pytest.mark.parametrize("name", ["jobs.db", "var/jobs.db"])
@@ -171,7 +203,7 @@ def test_no_line_gives_each_machine_its_own_data(
     tmp_path: Path, name: str, machines: str, remaining: list[str]
 ) -> None:
     def findings() -> list[Finding]:
-        return [*file_checks.check_written(site.project, {}), *check_local_servers(site.project, site.project.loaded)]
+        return [*written_checks.check_written(site.project, {}), *check_local_servers(site.project)]
 
     (tmp_path / "manage.py").touch()
     site = Site(tmp_path, machines, JOBS=tmp_path / name, CELERY_BROKER_URL="redis://localhost")
@@ -192,7 +224,7 @@ def test_no_line_gives_each_machine_its_own_data(
 )
 def test_only_logs_stay_on_each_machine(tmp_path: Path, name: str, key: str) -> None:
     site = Site(tmp_path, **{name: str(tmp_path / "files")})
-    (finding,) = file_checks.check_written(site.project, {})
+    (finding,) = written_checks.check_written(site.project, {})
     assert f'"{key}"' in finding.lines[0]
 
 
@@ -200,14 +232,14 @@ def test_a_deployed_site_keeps_its_directory_of_logos(tmp_path: Path) -> None:
     site = Site(tmp_path, LOGO_DIR=tmp_path / "logos")
     site.values["LITEFS_DEPLOY"]["DIRECTORIES"] = ["logos"]
     file_checks.check_directories(site.project)
-    assert list(file_checks.check_written(site.project, {})) == []
+    assert list(written_checks.check_written(site.project, {})) == []
     assert (site.project.kept, site.project.shared) == ([tmp_path / "logos"], {})
 
 
 @pytest.mark.parametrize("name", ["CONTEST_DIR", "INVITE_PDF_DIR", "TESTIMONIAL_ROOT", "COMPRESSED_UPLOADS"])
 def test_a_part_of_a_word_hides_no_written_directory(tmp_path: Path, name: str) -> None:
     site = Site(tmp_path, **{name: str(tmp_path / "files")})
-    (finding,) = file_checks.check_written(site.project, {})
+    (finding,) = written_checks.check_written(site.project, {})
     assert finding.code == "E112"
 
 
@@ -217,21 +249,26 @@ def test_the_directories_of_tools_are_not_written(tmp_path: Path) -> None:
     assert site.project.written_paths == {}
 
 
-def test_urls_for_development(tmp_path: Path) -> None:
-    url = "http://localhost:5173"
-    site = Site(tmp_path, VITE={"dev_server_url": url}, ASSETS_DEV_URL=url, DEVICE_URL=url)
-    (finding,) = site.checks._check_local_urls()
-    assert finding.message.startswith("DEVICE_URL: ")
+@pytest.mark.parametrize(
+    ("name", "moved"),
+    [
+        ("/var/log/shop.log", "logs/shop.log"),
+        ("shop.log", "logs/shop.log"),
+        ("var/shop.log", "var/shop.log"),
+        ("/dev/stdout", "/dev/stdout"),
+    ],
+)
+def test_a_log_gets_a_directory(tmp_path: Path, name: str, moved: str) -> None:
+    (tmp_path / "var").mkdir()
+    for existing in ("manage.py", "shop.log", "var/shop.log"):
+        (tmp_path / existing).touch()
+    site = Site(tmp_path, LOGGING={"handlers": {"file": {"filename": name}, "console": {}}})
+    site.follow(find_fixes(site.project, {}))
+    assert site.values["LOGGING"]["handlers"]["file"]["filename"] == moved
+    assert site.project.deploy.directories == ([] if moved.startswith("/") else [moved.partition("/")[0]])
+    assert check_needs(site.project, {}) == []
 
 
-def test_logs_outside_of_the_project(tmp_path: Path) -> None:
-    files = {"a": "/var/log/shop.log", "b": tmp_path / "shop.log", "c": "shop.log", "d": "/dev/stdout", "e": None}
-    site = Site(tmp_path, LOGGING={"handlers": {name: {"filename": file, "level": 9} for name, file in files.items()}})
-    assert site.follow(site.checks._check_log_files()) == ["E130"]
-    assert site.values["LOGGING"]["handlers"]["a"] == {"class": "logging.StreamHandler", "level": 9}
-
-
-@pytest.mark.parametrize(("other", "codes"), [("E111", ["E111", "E112"]), ("E120", ["E112", "E120", "E126"])])
-def test_only_a_cause_hides_its_effects(other: str, codes: list[str]) -> None:
-    findings = [Finding(code, "", "") for code in ("E126", "E112", other)]
-    assert [each.code for each in causes_first(findings)] == codes
+def test_causes_come_first() -> None:
+    findings = [Finding(code, "", "") for code in ("W107", "E112", "E114", "E101")]
+    assert [each.code for each in causes_first(findings)] == ["E114", "E101", "E112", "W107"]

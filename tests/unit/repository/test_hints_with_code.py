@@ -12,14 +12,13 @@ from tests.unit.deploy.test_hints import CASES
 _ASSIGNMENT = re.compile(r"\b[A-Z][A-Z_]{3,}(\[\S*\])* [+|]?= ")
 # The hints that are not in CASES, with the test that applies each.
 OTHER_TESTS = {
-    "_as_uploads_on_disk W006": "test_a_default_storage_that_stays_on_the_disk",
     "_check_ipv6": "test_a_later_machine_with_ipv6",
     "_check_unsigned_storages W110": "test_the_hints_for_other_storages_change_no_url",
-    "_check_variables": "test_one_refusal_whose_lines_are_enough",
-    "_check_written": "test_the_hints_for_files_and_tasks_end_their_problems",
+    "_check_variables E114": "test_one_refusal_whose_lines_are_enough",
     "_new_lines": "test_the_settings_file",
     "_sort_findings": "test_the_line_that_silences_a_check",
     "as_replaced_engine W117": "test_the_recipe_for_an_own_engine",
+    "_check_huey_file E112": "test_an_instance_of_huey",
     "check_disabled_node": "test_a_node_with_debug_starts_no_server",
     "check_schedule W131": "test_the_lines_run_the_jobs",
     "check_workers W131": "test_the_lines_for_celery",
@@ -29,7 +28,6 @@ OTHER_TESTS = {
     "package_warnings": "test_the_hints_for_packages",
     "place_for_lines": "test_the_lines_can_be_pasted_into_any_settings",
     "read": "test_the_hint_for_missing_settings",
-    "summarize": "test_the_hints_can_be_pasted_in_their_order",
 }
 # These have a setting only as an example, or in the code that they edit.
 NO_HINTS = {"_assignments", "_first_arguments", "_place_for_options", "without_machines"}
@@ -40,7 +38,7 @@ def hints_with_code() -> Iterator[str]:
     patterns = ("deploy/**/*.py", "checks/*.py", "conf.py")
     for path in (path for pattern in patterns for path in ROOT.glob(f"litefs_django/{pattern}")):
         source = path.read_text()
-        if "Finding(" not in source and not re.search(f"[\"'].*{_ASSIGNMENT.pattern}", source):
+        if "Finding" not in source and not re.search(f"[\"'].*{_ASSIGNMENT.pattern}", source):
             continue
         for function in ast.walk(ast.parse(source)):
             if isinstance(function, ast.FunctionDef):
@@ -49,7 +47,7 @@ def hints_with_code() -> Iterator[str]:
 
 def _hints_in(function: ast.FunctionDef) -> list[str]:
     nodes = list(ast.walk(function))
-    calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding"]
+    calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("Finding")]
     codes = [call.args[0] for call in calls if _has_lines(call)]
     if codes:
         return [f"{function.name} {it.value!s}" if isinstance(it, ast.Constant) else function.name for it in codes]
