@@ -56,9 +56,13 @@ class Refusals:
         return bool(self._texts)
 
     def __str__(self) -> str:
-        # Several checks may find the same reason.
-        paragraphs = [self.preface, *dict.fromkeys(self._texts)]
+        paragraphs = [self.preface, *self.texts]
         return "\n\n".join(filter(None, paragraphs))
+
+    @property
+    def texts(self) -> list[str]:
+        """The reasons, each once: several checks may find the same."""
+        return list(dict.fromkeys(self._texts))
 
     def add(self, *texts: str, needs_settings_file: bool = False) -> None:
         self._texts += texts

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.core import checks as django_checks
+from django.core.cache import caches  # noqa: F401  # W004 needs a loaded module that uses a cache
 from django.core.checks import CheckMessage
 from django.core.checks.registry import registry
 

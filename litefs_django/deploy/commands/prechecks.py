@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 
 from django.utils import timezone
 
@@ -27,7 +26,7 @@ from litefs_django.deploy.packing.release import RESERVED_NAMES, ReleaseBuilder
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import Requirements, find_requirements
 from litefs_django.deploy.project.project import Project
-from litefs_django.deploy.review.findings import Finding, causes_first
+from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.release_review import ReleaseReview
 
 
@@ -73,7 +72,7 @@ def _check_names(cluster: Cluster, clearance: Clearance) -> None:
         problem = f'LITEFS_DEPLOY["MACHINES"]: {machine.name!r} is also the name of a file in each release.'
         if machine.facts.current:
             # A deployed machine cannot change its name, so a refusal would stop each deploy.
-            clearance.lasting.append(f"{problem} Add a machine with another name, and remove this one.")
+            clearance.warnings.append(f"{problem} Add a machine with another name, and remove this one.")
         else:
             clearance.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
 
@@ -119,7 +118,7 @@ def _check_times(cluster: Cluster, clearance: Clearance) -> None:
             local = found.astimezone(timezone.get_default_timezone())
             clearance.next_runs.append(f'"{command}" runs next on {local:%a %Y-%m-%d %H:%M %Z}.')
         elif "Next elapse: never" in line:
-            clearance.lasting.append(f'"{command}" never runs, because {when!r} has no time in the future.')
+            clearance.warnings.append(f'"{command}" never runs, because {when!r} has no time in the future.')
 
 
 def _check_site(
@@ -135,21 +134,14 @@ def _check_site(
         # The machines that do not answer may have the variables that this computer lacks.
         return None
     environment = _read_environment(deployment, clearance)
-    project = Project(
-        directory=file.project,
-        root=requirements.root if requirements else file.project,
-        deployment=file.name,
-        file=file.path.name,
-        deploy=cluster.deploy,
-        loaded=deployment.loaded,
-        foreign=[file.project / Path(other.env_file).expanduser() for other in file.others()],
-    )
+    root = requirements.root if requirements else file.project
+    project = Project.of_deployment(file, root, cluster.deploy, deployment.loaded)
     review = ReleaseReview(project, file.text, environment, deployment.temporary)
-    review.run(clearance.refusals, requirements, has_several_processes=_has_several_processes(cluster, environment))
+    review.run(clearance.refusals, has_several_processes=_has_several_processes(cluster, environment))
     if review.secret_key == "":
         env_file = cluster.deploy.env_file
         clearance.refusals.add(f"SECRET_KEY is empty. In {env_file}, give it a value or remove its line.")
-    clearance.warnings += review.warnings
+    clearance.warnings += [*review.other_warnings, *review.warnings]
     _sort_findings(deployment, clearance, review.findings)
     if review.site is None or review.description is None or requirements is None:
         return None
@@ -189,7 +181,6 @@ def _has_several_processes(cluster: Cluster, environment: Mapping[str, str]) -> 
 def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Sequence[Finding]) -> None:
     """Add each finding to the refusals or to the warnings."""
     refusals = clearance.refusals
-    findings = causes_first(findings)
     stopping = [finding for finding in findings if finding.is_error]
     warnings = [finding for finding in findings if finding not in stopping]
     clearance.warnings.extend(map(str, warnings))

@@ -39,7 +39,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
             if data is not None and choices.copy_data is None and not deployment.console.is_interactive:
                 raise DeployError(f"Add --copy-data to start with {data}, or --no-copy-data to start without.")
         _save_new_settings(deployment, clearance)
-        clearance.report(shows_all=False)
+        clearance.report()
         clearance.refusals.raise_if_any()
         assert checked is not None
         site = checked.builder.site
@@ -90,7 +90,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         data = _find_data(deployment, checked, choices.copy_data) if checked else None
     if checked is not None and deployment.console.verbosity > 1:
         _print_files(deployment, checked.builder)
-    clearance.report(shows_all=True)
+    clearance.report()
     if clearance.refusals:
         if not deployment.is_saved and clearance.refusals.needs_settings_file:
             deployment.console.note(
@@ -182,7 +182,7 @@ def _pack(
         if choices.update_requirements:
             time = datetime.now(UTC).isoformat()
         archive = deployment.temporary / _ARCHIVE
-        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time, clearance.known_warnings)
+        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time)
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:

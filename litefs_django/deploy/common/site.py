@@ -27,7 +27,6 @@ class SiteSettings:
     readers: Sequence[str] = ()  # the nodes that never become the primary
     has_database_cache: bool = False
     has_alerts: bool = False
-    missing_workers: Sequence[str] = ()  # the commands that its task queues need, and WORKERS lacks
     time_zone: str = ""
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
 
@@ -40,6 +39,7 @@ class Site(SiteSettings):
     deploy: DeploySettings
     environment: Mapping[str, str]  # the site's own variables
     import_paths: Sequence[str]  # relative to the deployed directory
+    missing_workers: Sequence[str] = ()  # the commands that the site's queues need, and WORKERS lacks
 
     @property
     def schedule(self) -> dict[str, str]:

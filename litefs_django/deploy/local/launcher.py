@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from itertools import islice
@@ -15,10 +16,10 @@ from django.conf import settings
 from litefs_django import conf
 from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.install import build, requirements
 from litefs_django._litefs.install.extras import pip_command
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.development_data import local_databases
 from litefs_django.deploy.console import Console
@@ -28,12 +29,13 @@ from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.node_description import database_name
 from litefs_django.deploy.local.node_setup import IMPORTED, asgi_application, create_nodes
 from litefs_django.deploy.local.nodes import START_TIMEOUT, Node, NodeError, find_primary
-from litefs_django.deploy.local.preparing import FINDINGS, NOT_UPLOADS
+from litefs_django.deploy.local.preparing import NOT_UPLOADS
 from litefs_django.deploy.local.running import RunningCluster
 from litefs_django.deploy.local.site_copy import copy_site
 from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_signals, interrupt_on_signals
 from litefs_django.deploy.local.workspace import NAMES, Workspace
-from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.checkout import CheckoutReview, review_checkout
+from litefs_django.deploy.review.engines import as_replaced_engine, replaced_engines
 
 _FIRST_PORT = 8001
 _IMPORT_ATTEMPTS = 3  # on a busy computer, the primary can change during an import
@@ -52,6 +54,8 @@ def launch(manage_py: Path, console: Console) -> None:
         site = LocalSite(manage_py.parent, workspace.path)
         site.assume_fixes(console)
         site.assume_readers(console)
+        reviewing = run_in_thread(lambda: review_checkout(site.directory, workspace.path))
+        stack.callback(wait, [reviewing])  # it writes in the workspace
         ports = dict(zip(NAMES, _reserve_ports(stack), strict=False))
         members = create_nodes(site, ports, binary)
         copy_site(site, console)
@@ -61,16 +65,18 @@ def launch(manage_py: Path, console: Console) -> None:
         stack.callback(cluster.stop)
         try:
             primary = _start(site, members, console)
-        finally:
-            _print_findings(site, console)  # also after a failure, which they may explain
+        except LiteFSError:
+            _print_findings(reviewing, console)  # they may explain the failure
+            raise
+        _print_findings(reviewing, console)
         cluster.serve(primary)
 
 
 def _check_requirements(console: Console) -> None:
     """Raise DeployError if the settings or this computer cannot run the nodes."""
     if "default" not in local_databases():
-        if "default" in findings.replaced_engines():
-            raise DeployError(str(findings.as_replaced_engine(["default"], is_deployed=False)))
+        if "default" in replaced_engines():
+            raise DeployError(str(as_replaced_engine(["default"], is_deployed=False)))
         raise DeployError(
             f'DATABASES["default"] in {settings.SETTINGS_MODULE} is no SQLite file, and LiteFS replicates only '
             "those. Choose other settings with --settings."
@@ -135,7 +141,7 @@ def _prepare(site: LocalSite, node: Node, console: Console) -> None:
     output = ended.stdout.rstrip()
     if ended.returncode:
         reason = output.removeprefix("CommandError: ")
-        if set(findings.replaced_engines()) - set(site.engines):
+        if set(replaced_engines()) - set(site.engines):
             reason += "\nThe site may need its own ENGINE. See litefs_django.W117."
         raise DeployError(f"The site fails with the settings of a node:\n{reason}")
     if output:
@@ -148,11 +154,8 @@ def _prepare(site: LocalSite, node: Node, console: Console) -> None:
             disk.empty(path, kept=())
 
 
-def _print_findings(site: LocalSite, console: Console) -> None:
-    found = list(findings.of_settings(site))
-    with suppress(FileNotFoundError):  # the site does not load
-        found += [from_json(Finding, fields) for fields in json.loads((site.offline / FINDINGS).read_text())]
-    if text := findings.summarize(found, site):
+def _print_findings(reviewing: Future[CheckoutReview], console: Console) -> None:
+    if text := findings.summarize(reviewing.result()):
         console.note(text)
 
 

@@ -15,15 +15,14 @@ from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
 from litefs_django.deploy.local.stop_signals import handling_signals
 from litefs_django.deploy.local.workspace import Address, Workspace
-from litefs_django.deploy.review.job_checks import WORKERS
+from litefs_django.deploy.review.queue_checks import WORKER_COMMANDS
 
 _STOP_TIMEOUT = 3.0  # seconds
-_WORKER_NAMES = {"db_worker", *(line.removeprefix("python manage.py ") for line in WORKERS.values())}
 
 
 def run_on_primary(workspace: Workspace, arguments: Sequence[str], timeout: float) -> int:
     """Run a command, and return its exit code. The worker of a known task queue starts again on each new primary."""
-    is_worker = arguments[0] in _WORKER_NAMES
+    is_worker = arguments[0] in WORKER_COMMANDS
     while True:
         name = wait_for(workspace.primary, timeout, pause=0.1)
         if not name:

@@ -12,7 +12,6 @@ from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
-from litefs_django._litefs.system.json_records import to_json
 from litefs_django.checks.storages import disk_storages
 from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
@@ -23,16 +22,14 @@ from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 from litefs_django.media_root import is_on_disk
 
-FINDINGS = "findings.json"  # beside the databases
 NOT_UPLOADS = "not_uploads.json"  # exists if the uploads are imported; lists what stays in their directory
 
 
 def prepare(uploads: str | None) -> None:
-    """Store the findings, migrate the databases, and put the site's files into them. Print only problems."""
+    """Migrate the databases, and put the site's files into them. Print only problems."""
     if settings.SETTINGS_MODULE != SETTINGS:
         raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
     offline = Path(os.environ["LITEFS_OFFLINE_PATH"])
-    (offline / FINDINGS).write_text(to_json(list(findings.of_node(Path.cwd()))))
     migrate()
     if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
         try:

@@ -28,7 +28,7 @@ from django.urls import Resolver404, resolve
 from litefs_django.checks.setups import uploads_directory
 from litefs_django.media_root import is_on_disk
 
-_CODE = "W122"
+_CODE = "W110"
 _ID = f"litefs_django.{_CODE}"
 _TEXT_FIELDS = ("CharField", "JSONField", "TextField")
 _NOT_SHOWN = ("admin", "litefs_files", "sessions")  # the labels of apps whose texts no visitor sees

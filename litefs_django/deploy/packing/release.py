@@ -58,7 +58,6 @@ class Release:
     readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
     requirements_time: str = ""  # of the last --update-requirements
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
-    known_warnings: Sequence[str] = ()  # digests of those that its deploy has shown or counted
     has_backup: bool | None = None  # None if the release does not say
     has_alerts: bool | None = None
     missing_workers: Sequence[str] = ()  # the commands that its task queues need, and `workers` lacks
@@ -172,7 +171,6 @@ class ReleaseBuilder:
         secret: str,
         replaced_secrets: Sequence[str],
         requirements_time: str = "",
-        known_warnings: Sequence[str] = (),
     ) -> Release:
         """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
@@ -200,7 +198,6 @@ class ReleaseBuilder:
             readers=site.readers,
             requirements_time=requirements_time,
             schedule={_unit(command): command for command in site.deploy.schedule},
-            known_warnings=known_warnings,
             has_backup="backup" in site.extras,
             has_alerts=site.has_alerts,
             missing_workers=site.missing_workers,
@@ -277,8 +274,8 @@ def _id_of(**parts: object) -> str:
 def digest(*texts: str | list[str]) -> str:
     """Return a hash that each version must compute alike, so the encoding of the texts cannot change.
 
-    Machines store these in the names of their timers, for known warnings, and as the id of a release without some
-    machines. Another value would replace the timers, and an interrupted `remove` would install its release again.
+    Machines store these in the names of their timers, and as the id of a release without some machines.
+    Another value would replace the timers, and an interrupted `remove` would install its release again.
     """
     return hashlib.sha256(repr(texts).encode()).hexdigest()[:_ID_LENGTH]
 

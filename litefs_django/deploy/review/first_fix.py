@@ -53,14 +53,7 @@ def _find_fix(file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings
     """Return what the generated settings lack, wherever there is one right answer."""
     fixes = []
     with suppress(DeployError):  # the checks report it, together with the other problems
-        project = Project(
-            directory=file.project,
-            root=find_requirements(file.project).root,
-            deployment=file.name,
-            file=file.path.name,
-            deploy=deploy,
-            loaded=loaded,
-        )
+        project = Project.of_deployment(file, find_requirements(file.project).root, deploy, loaded)
         fixes.append(first_fix(project))
     # An explicit False in the site's own settings stays.
     if loaded.values.get("ADMINS") and "MAIL_ADMINS" not in (loaded.base.get("LITEFS", {}).get("ALERTS") or {}):

@@ -94,7 +94,7 @@ def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
     output = project.deploy(*arguments, answers="y\n")
     assert output.endswith("Healthy.\n")
     assert "(litefs_django.W115) A dead machine keeps its DNS record." in output
-    assert "(litefs_django.W122) Stored texts have 1 link" in output
+    assert "(litefs_django.W110) Stored texts have 1 link" in output
     assert count_certificates(machines) > 0
     for number in (1, 2, 3):
         found = page(machines, number)

@@ -266,7 +266,7 @@ def deploy_code(project: Project, machines: Machines) -> None:
     release = project.next_release()
     output = project.deploy()
     assert "runs next on Thu 2099-01-01 00:00 UTC." in output
-    assert "(litefs_django.W115)" not in output  # it is known
+    assert "(litefs_django.W115)" in output  # as in the first deploy
     assert count_timers(machines, 2) == 1
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
     assert [request(machines, number, "/media/a.txt") for number in (1, 2, 3)] == [(200, "an upload")] * 3

@@ -18,7 +18,7 @@ from django.core.management import call_command
 from tests.support.fork_server import FORKED
 
 FIRST = ("site.test", "root@127.0.0.1", "--balancer")
-VERBOSE = "--verbosity=2"  # a dry run prints the files, and a refusal the warnings
+VERBOSE = "--verbosity=2"  # a dry run prints the files
 _FACTS = """os=debian 13
 os_family=debian
 architecture=x86_64
@@ -39,7 +39,7 @@ case $(tail -n 2 <<< "$script") in
     hold_lock*) echo lock taken; cat > /dev/null ;;
     release_file*environment) cat environment ;;
     release_file*) echo '{"id": "a", "venv": "", "fingerprint": "", "nodes": ["web1"], "packages": [], "workers": [],
-        "domain": "site.test", "check_path": "/", "known_warnings": ['"$(cat known 2> /dev/null)"']}' ;;
+        "domain": "site.test", "check_path": "/"}' ;;
     explain_times*) eval "$(sed -n '/^content()/,/^}/p; /^explain_times()/,/^}/p; /^explain_times /p' <<< "$script")" ;;
     locked*) echo The deploy would begin here. >&2; exit 1 ;;
 esac

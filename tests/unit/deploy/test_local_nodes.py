@@ -6,19 +6,15 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from copy import deepcopy
 from pathlib import Path
-from typing import Any
 from unittest.mock import MagicMock, Mock
 
 import pytest
-from django.core.files.storage import FileSystemStorage
 from django.test import override_settings
 
-from litefs_django.deploy.local import disks, findings, running, site_copy
+from litefs_django.deploy.local import disks, running, site_copy
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.nodes import Node, descendants
-from litefs_django.deploy.review.findings import Finding
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 
@@ -99,45 +95,6 @@ def test_services_and_outside_storages_are_named(tmp_path: Path) -> None:
     assert '- STORAGES["default"], archive: the nodes read the real files' in text
 
 
-def test_a_silenced_finding_is_not_printed(tmp_path: Path) -> None:
-    found = [Finding("W004", "A problem.", "The fix. More about it.")]
-    site = LocalSite(tmp_path, tmp_path)
-    assert findings.summarize(found, site).endswith("- A problem. (litefs_django.W004)\n  The fix.")
-    site.deployed = {"SILENCED_SYSTEM_CHECKS": ["litefs_django.W004"]}
-    assert findings.summarize(found, site) == ""
-
-
-@pytest.mark.parametrize("own", [{}, {"LITEFS_DEPLOY": {"PACKAGES": ["ffmpeg"]}}], ids=["no options", "options"])
-def test_the_hints_can_be_pasted_in_their_order(tmp_path: Path, own: dict[str, Any]) -> None:
-    found = [
-        Finding("E112", "Files.", "Add:", ['LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend(["data"])']),
-        Finding("W107", "Tasks.", "Add:", ['LITEFS_DEPLOY["WORKERS"] = ["run_huey"]']),
-    ]
-    expected = {**own.get("LITEFS_DEPLOY", {}), "SHARED_DIRECTORIES": ["data"], "WORKERS": ["run_huey"]}
-    with override_settings(**own):
-        text = findings.summarize(found, LocalSite(tmp_path, tmp_path))
-    pasted = deepcopy(own)
-    exec("\n".join(line.strip() for line in text.splitlines() if line.startswith(" " * 6)), pasted)
-    assert pasted["LITEFS_DEPLOY"] == expected
-
-
-def test_the_hints_for_files_and_tasks_end_their_problems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def summary() -> str:
-        site = LocalSite(tmp_path, tmp_path)
-        return findings.summarize(findings.of_settings(site), site)
-
-    subprocess.run(["git", "init", "--quiet", "--template=", tmp_path], check=True)
-    monkeypatch.setattr("litefs_django.deploy.review.job_checks.find_spec", lambda name: name)
-    with override_settings(EXPORTS=tmp_path / "exports", CELERY_BROKER_URL="redis://queue.test/"):
-        text = summary()
-        assert all(part in text for part in ("E112", "W107"))
-        assert "litefs_settings.py" not in text  # it does not exist
-        pasted: dict[str, Any] = {}
-        exec("\n".join(line.strip() for line in text.splitlines() if line.startswith(" " * 6)), {}, pasted)
-        with override_settings(**pasted):
-            assert summary() == ""
-
-
 @pytest.mark.parametrize("has_file", [False, True])
 def test_the_nodes_assume_the_lines_of_a_first_deploy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_file: bool
@@ -167,20 +124,6 @@ def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
     checkout.add({"shop/settings.py": 'LITEFS_DEPLOY = {"WORKERS": ["python work.py"]}'})
     assert checkout.deploy(*FIRST, "--noinput").has_begun
     assert '"WORKERS": ["python work.py"]' in (checkout.path / "litefs_settings.py").read_text()
-
-
-class OwnStorage(FileSystemStorage):
-    pass
-
-
-def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
-    storages = {"default": {"BACKEND": f"{__name__}.OwnStorage"}}
-    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media", LITEFS_SHARES_MEDIA_ROOT=False):
-        found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
-    pasted: dict[str, Any] = {"LITEFS_DEPLOY": {}}
-    exec("\n".join(found.lines), pasted)
-    with override_settings(LITEFS_DEPLOY=pasted["LITEFS_DEPLOY"]):
-        assert LocalSite(tmp_path, tmp_path).shared["media"] == tmp_path / "media"
 
 
 def test_an_application_that_imports_models_first(tmp_path: Path) -> None:

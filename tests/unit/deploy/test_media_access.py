@@ -167,7 +167,7 @@ def test_public_uploads_that_need_a_login(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["a/"]', "shop/urls.py": view})
     code = """
     from litefs_django.deploy.review.description import describe
-    assert "W121" in [each["code"] for each in describe(".", "", "env", "")["findings"]]
+    assert any("LoginRequired" in each["message"] for each in describe(".", "", "env", "")["findings"])
     listed, _ = (storage.url(storage.save(name, io.BytesIO())) for name in ("a/b", "logos/c"))
     print(*(client.get(url).status_code for url in ("/media/a/b", listed, "/media/logos/c", "/media/logos/../a/b")))
     """

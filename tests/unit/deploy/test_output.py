@@ -34,11 +34,11 @@ def test_the_first_dry_run_names_the_data(checkout: Checkout) -> None:
 
 
 @pytest.mark.slow
-def test_an_error_stands_last_and_alone(checkout: Checkout) -> None:
+def test_an_error_stands_after_the_warnings(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'SIMPLE_JWT = {"SIGNING_KEY": SECRET_KEY}'})
     result = checkout.deploy(*FIRST, "--dry-run")
-    assert "Warning: " not in result.stdout
-    assert "2 warnings, which --verbosity 2 shows.\nA dry run writes no file." in result.stdout
+    assert result.warnings == {"W108", "W114"}
+    assert "\nA dry run writes no file." in result.stdout
     assert result.refusal.endswith('add to the generated settings:\n\t    SIMPLE_JWT["SIGNING_KEY"] = SECRET_KEY\n')
     assert FILE not in result.refusal
     assert not (checkout.path / FILE).exists()

@@ -183,7 +183,6 @@ class Owner:
             deployed=None,
             deployed_release=None,
             refusals=Refusals(),
-            known_warnings=[],
             dns=dns,
-            report=lambda shows_all: None,
+            report=lambda: None,
         )
