@@ -124,6 +124,13 @@ def test_the_admin_after_new_migrations(site: Checkout) -> None:
 
 
 @pytest.mark.exhaustive
+def test_the_login_with_asgi(site: Checkout) -> None:
+    site.add({"gunicorn.conf.py": "wsgi_app = 'shop.asgi'\nworker_class = 'litefs_django.server.asgi.Worker'"})
+    break_admin(site)
+    assert "For a superuser, https://site.test/admin/ has the status 500." in visit(site, LATER, MIGRATE)["error"]
+
+
+@pytest.mark.exhaustive
 def test_a_broken_login_page(site: Checkout) -> None:
     site.add({"shop/urls.py": "admin.site.login_template = 'missing.html'"})
     assert "For a visitor, https://site.test/admin/login/?next=/admin/ has" in visit(site, LATER, MIGRATE)["error"]
@@ -174,6 +181,24 @@ def test_a_login_that_needs_knowledge_of_the_site(site: Checkout) -> None:
     )
     site.add({"shop/urls.py": receiver})
     assert visit(site)["untried"] == ["the login was not tried, because no superuser could be created and logged in."]
+
+
+@pytest.mark.exhaustive
+def test_only_tables_that_never_served_are_dropped(site: Checkout) -> None:
+    code = f"""
+        import contextlib, pathlib
+        from django.core.management import call_command
+        from django.db import connection
+        from litefs_django.deploy.on_machine import tasks
+        {MIGRATE}
+        connection.cursor().executescript("CREATE VIRTUAL TABLE s USING fts5(text); CREATE VIEW v AS SELECT 1; VACUUM")
+        for name in ("manage.py", "missing"):
+            tasks.layout.GENERATION = pathlib.Path(name)
+            with contextlib.suppress(tasks.DeployError):
+                tasks.drop_tables()
+            print(bool(connection.introspection.table_names(include_views=True)))
+    """
+    assert site.printed_on_machine(code).split() == ["True", "False"]
 
 
 def test_a_sample(tmp_path: Path, django_db_blocker: Any) -> None:
