@@ -74,7 +74,7 @@ class Isolation:
         further = [Path(os.path.realpath(path)) for path in self.also_writable]
         if self.copy:  # a link in it may lead to the real project
             further = [path for path in further if path.is_relative_to(self.copy)]
-        return tuple(os.path.join(path, "") for path in (os.path.realpath(self.directory), *further))
+        return tuple(os.path.join(path, "") for path in (Path(os.path.realpath(self.directory)), *further))
 
     @cached_property
     def writable(self) -> tuple[str, ...]:

@@ -51,7 +51,7 @@ def test_the_question_about_written_files(tmp_path: Path) -> None:
     project = write(tmp_path / "checkout", {"manage.py": "", "litefs_settings.py": ""})
     cluster = Disks(one, two)
 
-    def check(id: str, **fields: object) -> None:
+    def check(id: str, **fields: Any) -> None:
         for disk in (one, two):
             disk.facts = Mock(is_too_old=True)
             disk.install(id, **fields)
