@@ -136,6 +136,8 @@ facts() {
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
     file_fact next_secret "$CONFIG/next_secret"
     file_fact boot /proc/sys/kernel/random/boot_id
+    [ ! -e /run/reboot-required ] || echo "needs_reboot=yes"
+    [ ! -e "$CONFIG/update_failed" ] || echo "failed_update=yes"
     release_facts
     file_fact last_served "$SITE/unswitched"
     file_fact generation "$SITE/generation"

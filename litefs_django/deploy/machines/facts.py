@@ -53,6 +53,8 @@ class Facts:
     listeners: Sequence[Listener] = ()
     has_systemd: bool = False
     has_fuse: bool = False
+    needs_reboot: bool = False  # an updated kernel or library is not in use yet
+    has_failed_update: bool = False  # the last automatic update has failed
 
     node: str = ""  # its name, once a deploy has claimed it
     secret_key: str = field(default="", repr=False)
@@ -103,6 +105,8 @@ class Facts:
             listeners=_parse_listeners(found["listeners"]),
             has_systemd=bool(found["systemd"]),
             has_fuse=bool(found["fuse"]),
+            needs_reboot=bool(found["needs_reboot"]),
+            has_failed_update=bool(found["failed_update"]),
             node=found["node"],
             secret_key=found["secret_key"],
             litefs_secret=found["litefs_secret"],
