@@ -58,7 +58,7 @@ def find_static(name: str) -> str | None:
     """Return the file's path. Also look in STATIC_ROOT, where some packages write."""
     with suppress(SuspiciousFileOperation, ValueError):
         found = finders.find(name) if name and apps.is_installed("django.contrib.staticfiles") else None
-        paths = [found, safe_join(settings.STATIC_ROOT, name)]
+        paths = [found, safe_join(str(settings.STATIC_ROOT), name)]
         return next((path for path in paths if path and os.path.isfile(path)), None)
     return None
 
