@@ -67,6 +67,7 @@ def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> Non
 @pytest.mark.exhaustive
 def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
+    (checkout.path / ".env.production").unlink()
     checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})
     checkout.pretend_deployed("export API_KEY=hunter2\nexport SECRET_KEY=hunter2")
     names = checkout.deploy("--dry-run", VERBOSE).file("environment (without the values)")
@@ -96,7 +97,8 @@ def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
     """Like load_dotenv(override=True)."""
     checkout.deploy(*FIRST)
     checkout.add({"shop/settings.py": 'if os.path.exists(".env"): os.environ["SECRET_KEY"] = open(".env").read()'})
-    checkout.add({".env": "local", ".env.production": "SECRET_KEY=other"})
+    checkout.add({".env": "local"})
+    (checkout.path / ".env.production").write_text("SECRET_KEY=other")
     checkout.pretend_deployed("export SECRET_KEY=live")
     refusal = checkout.deploy("--noinput").refusal
     assert "It would change SECRET_KEY" in refusal

@@ -53,7 +53,6 @@ WITH_NEEDS = {
             scan = models.FileField(storage=FileSystemStorage("scans", "/scans/"))
     """,
     "requirements.txt": "huey",
-    ".gitignore": "huey.db",
 }
 _PRINT = """
     deploy = settings.LITEFS_DEPLOY
@@ -96,3 +95,32 @@ def test_a_site_keeps_an_engine_that_extends_ours(checkout: Checkout) -> None:
     assert result.has_begun, result.refusal
     printed = checkout.printed_on_machine('print(settings.DATABASES["default"]["ENGINE"], settings.ONLINE_NAMES)')
     assert printed == "shop.backend {'default': 'db.sqlite3'}"
+
+
+@pytest.mark.exhaustive
+def test_a_manifest_that_only_this_computer_has(checkout: Checkout) -> None:
+    """Under litefs_local, pages can read it."""
+    checkout.add({"shop/settings.py": 'STATIC_ROOT = BASE_DIR / "collected"', ".gitignore": "collected"})
+    checkout.add({"collected/.vite/manifest.json": "", "collected/staticfiles.json": ""})
+    checkout.add({"collected/manifest.json": "", "shop/static/manifest.json": ""})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E113"}
+    assert "files of yours: .vite/manifest.json." in result.refusal
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["BUILD"] += ["python manage.py rebuild"]'})
+    assert checkout.deploy(*FIRST).has_begun
+
+
+@pytest.mark.exhaustive
+def test_a_site_with_one_directory_for_all_its_data(checkout: Checkout) -> None:
+    settings = """
+        DATA_DIR = BASE_DIR / "data"
+        MEDIA_ROOT, MEDIA_URL = DATA_DIR / "media", "/media/"
+        INDEX_DIR = DATA_DIR / "index"
+        DATABASES["default"]["NAME"] = DATA_DIR / "db.sqlite3"
+        LOGGING = {"version": 1, "handlers": {"file": {"class": "logging.FileHandler", "filename": "debug.log"}}}
+    """
+    checkout.add({"shop/settings.py": settings, ".gitignore": "data\n*.log", "data/media/a.txt": ""})
+    result = checkout.deploy(*FIRST, "--noinput", "--no-copy-data")
+    assert result.has_begun, result.refusal
+    assert '"SHARED_DIRECTORIES": ["data/index"]' in result.stdout
+    assert '"logs/debug.log"' in result.stdout
