@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
@@ -19,6 +20,8 @@ from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
 
 _MAX_SINGLE_FILES = 3  # for more files, a hint names their directory
+_MANIFEST = re.compile(r"[\w-]*(manifest|stats|bundles?)\.json")
+_ONLY_COLLECTS = re.compile(r"\b(collectstatic|compress)\b")
 _Needed = tuple[Path, Path]  # a file that is left out although Django would load it, and an entry for INCLUDE
 
 
@@ -119,6 +122,32 @@ def check_uncollected(release: CopiedRelease) -> Iterator[Finding]:
     if any(project.files.left_out(static_root)):
         lines.append(including(project, [static_root]))
     yield Finding("E113", message, f"To collect them from there, add to {project.file}:", lines)
+
+
+@release_checks.register
+def check_manifests(release: CopiedRelease) -> Iterator[Finding]:
+    """Find a bundler's manifest that pages can read from STATIC_ROOT only on this computer (E113)."""
+    project = release.project
+    own = project.loaded.base.get("STATIC_ROOT")
+    if not own or not all(map(_ONLY_COLLECTS.search, project.deploy.build)):  # another command may build it
+        return
+    root = project.path(own)
+    names = [path.relative_to(root).as_posix() for path in root.rglob("*.json") if _MANIFEST.fullmatch(path.name)]
+    sources = {*project.static_directories, *(Path(app.path, "static") for app in apps.get_app_configs())}
+    is_reported = not _has_collected_files(root)  # by `check_uncollected`, if the release has the file
+    lacking = [
+        name
+        for name in names
+        if not name.startswith("CACHE/") and not any(os.path.isfile(source / name) for source in sources)
+        if not (is_reported and root / name in project.files.paths)
+    ]
+    if lacking:
+        message = f"The machines build their own STATIC_ROOT, so it lacks these files of yours: {listing(lacking)}."
+        hint = (
+            f'Let your bundler write to a directory in STATICFILES_DIRS, or add its command to "BUILD" in '
+            f"{project.file}. If the files are left over, delete them."
+        )
+        yield Finding("E113", message, hint)
 
 
 def _has_collected_files(static_root: Path) -> bool:
