@@ -19,6 +19,7 @@ from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING, Status
 from litefs_django.deploy.machines.diagnosis import find_problems
+from litefs_django.deploy.machines.kept_copies import describe_newest_daily
 from litefs_django.deploy.machines.machine import MANAGE, Machine, names
 from litefs_django.deploy.machines.preflight import deployed_machines
 from litefs_django.deploy.machines.verdict import describe_release, print_verdict
@@ -47,7 +48,10 @@ def show_status(cluster: Cluster, console: Console) -> int:
     copies = run_in_thread(partial(_describe_kept_copies, machines))
     release = machines[0].read_release(machines[0].facts.current)
     visit = run_in_thread(partial(health.visit_site, cluster, release))
+    daily = run_in_thread(partial(describe_newest_daily, cluster)) if release.has_backup is False else None
     _show_machines(cluster, console, release, origins.result())
+    if daily is not None:
+        console.note(daily.result())
     for line in (*_describe_data(cluster.status), *copies.result()):
         console.note(line)
     console.note("")

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from litefs_django.db.moments import format_moment
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release
 
 
@@ -49,6 +50,10 @@ def _find_shortcomings(cluster: Cluster, release: Release) -> Iterator[str]:
         )
     for command in release.missing_workers:
         yield f'No worker runs the site\'s tasks. Add "{command}" to LITEFS_DEPLOY["WORKERS"], and deploy.'
+    if stale := [machine for machine in cluster.machines if machine.facts.needs_reboot]:
+        yield f"Security updates wait for a reboot of {names(stale)}. Run `litefs_deploy upgrade-os`."
+    if failed := [machine for machine in cluster.machines if machine.facts.has_failed_update]:
+        yield f"The last automatic update has failed on {names(failed)}. Run `litefs_deploy upgrade-os`."
 
 
 def _with_options(console: Console, text: str) -> str:

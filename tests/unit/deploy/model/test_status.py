@@ -99,6 +99,22 @@ def test_what_a_site_lacks_is_named_each_time(owner: Owner, monkeypatch: pytest.
     assert output.endswith("\nHealthy, except for the tasks that no worker runs.")
 
 
+@pytest.mark.parametrize(
+    ("fact", "text"), [("needs_reboot", "a reboot of web2."), ("failed_update", "failed on web2.")]
+)
+def test_updates_that_wait(owner: Owner, monkeypatch: pytest.MonkeyPatch, fact: str, text: str) -> None:
+    read = World.facts
+
+    def facts(world: World, name: str) -> str:
+        waits = name == "web2" and not world.disks[name].is_updated
+        return f"{read(world, name)}\n{fact}={'yes' if waits else ''}"
+
+    monkeypatch.setattr(World, "facts", facts)
+    world = World(3)
+    assert owner.run(world, "status")[1].endswith(f"{text} Run `litefs_deploy upgrade-os`.\nHealthy.")
+    assert "Warning" not in owner.run(world, "upgrade-os")[1]
+
+
 def test_a_wrong_record_fails_the_status_but_no_deploy(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "visit_site", lambda *_, **options: health.Report([], [], ["Remove it."]))
     code, output = owner.run(World(3), "status")
