@@ -82,15 +82,20 @@ def _find_own_problem(cluster: Cluster, machine: Machine, release: Release) -> P
             fix = f"After a reinstallation, run `litefs_deploy replace {name}`."
             return Rule.NODE_DOWN.problem(str(error), name, fix)
         if cluster.is_outdated(machine):
-            fix = _DEPLOY if machine.facts.is_too_old else _RESTART.format(node=name)
+            fix = _how_to_restart(cluster).format(node=name)
             return Rule.RELEASE_OUTDATED.problem(f"{name} has missed a deploy or another command.", name, fix)
     return None if cluster.answers(name) else _describe_silent(cluster, machine)
+
+
+def _how_to_restart(cluster: Cluster) -> str:
+    """Return the fix, with a place for the node. Only a deploy runs while a machine is too old."""
+    return _DEPLOY if any(machine.facts.is_too_old for machine in cluster.machines) else _RESTART
 
 
 def _how_to_set_up(cluster: Cluster, name: str, release: Release) -> str:
     if cluster.unfinished:
         return "Finish the command below."
-    if name not in release.nodes:
+    if name not in release.nodes or any(machine.facts.is_too_old for machine in cluster.machines):
         return _DEPLOY
     if _needs_lost_machines(cluster):
         return "If the old machines are lost for good, run `litefs_deploy abandon-lost`."
@@ -121,7 +126,7 @@ def _describe_silent(cluster: Cluster, machine: Machine) -> Problem:
     """Return the problem of a machine that is on, and whose node does not answer."""
     if machine.facts.service in ("inactive", "failed"):
         message = "The site is stopped on {node}."
-        fix = _RESTART
+        fix = _how_to_restart(cluster)
     elif machine.facts.service != "active":
         message = "The site is starting or stopping on {node}."
         fix = "If this lasts, `litefs_deploy logs {node}` shows why it fails. Correct that, and deploy."
@@ -130,5 +135,5 @@ def _describe_silent(cluster: Cluster, machine: Machine) -> Problem:
         fix = _RECONNECT
     else:
         message = "{node} is on, but its copy of the database does not answer."
-        fix = _RESTART
+        fix = _how_to_restart(cluster)
     return Rule.NODE_DOWN.problem(message.format(node=machine.name), machine.name, fix.format(node=machine.name))

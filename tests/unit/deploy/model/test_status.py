@@ -21,6 +21,7 @@ from litefs_django.deploy.machines.machine import Machine
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_advice import reinstall
 from tests.unit.deploy.model.test_interruptions import RESTORE, VANISHES, interrupted, prepare
+from tests.unit.deploy.model.test_upgrade import LAST, deployed_with
 from tests.unit.deploy.model.world import World, code_of
 
 JARGON = re.compile(r"(?i)\b(raft|term|voters?|votes?|lease|leader|txid|position|NODE\b(?!-))")
@@ -188,6 +189,13 @@ def test_dead_machines(owner: Owner, names: list[str], if_lost: str) -> None:
 def test_new_machines(owner: Owner, names: list[str], step: str) -> None:
     output = owner.run(reinstall(World(3), *names), "status")[1]
     assert set(re.findall("`litefs_deploy (.*?)`", output)) == {step}
+
+
+def test_a_stopped_machine_of_a_site_that_is_too_old(owner: Owner) -> None:
+    world = deployed_with(LAST)
+    world.disks["web2"].started = ""
+    assert owner.run(world, "status")[1].endswith("Fix (node-down): Run `litefs_deploy`.")
+    assert owner.run(world, "N")[1].endswith("Healthy.")
 
 
 def test_only_litefs_hangs(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
