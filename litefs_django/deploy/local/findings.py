@@ -2,16 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
-from litefs_django.deploy import layout
 from litefs_django.deploy.review.checkout import CheckoutReview
-
-
-def place_for_options(directory: Path) -> str:
-    """Return the file in which the site sets LITEFS_DEPLOY, for a hint."""
-    return layout.SETTINGS_FILE if os.path.exists(directory / layout.SETTINGS_FILE) else "your settings"
 
 
 def summarize(review: CheckoutReview) -> str:

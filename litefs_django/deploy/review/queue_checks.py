@@ -14,6 +14,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from django.apps import apps
+
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -29,7 +31,8 @@ WORKER_COMMANDS = (
 _KNOWN_WORKER = re.compile(rf"\b({'|'.join(WORKER_COMMANDS)}|celery)\b")
 # Celery's scheduler runs as `celery beat`, or in a worker with --beat or -B. --without-heartbeat is another option.
 _BEAT = r"(?<!heart)beat\b| -B\b"
-_CELERY_FILES = ("celery.py", "celery_app.py", "celeryapp.py")
+_CELERY_MODULES = ("celery", "celery_app", "celeryapp")
+_UNKNOWN_APP = "YOUR_APP"
 _RQ_SERVER = ("URL", "HOST", "PORT", "DB", "UNIX_SOCKET_PATH", "USE_REDIS_CACHE", "SENTINELS")
 
 
@@ -57,6 +60,9 @@ def check_workers(project: Project) -> Iterator[Finding]:
         fix = Fix(workers=[worker.command for worker in workers])
         if unknown:
             hint = f"If {listing(map(repr, unknown))} does, silence this check. Otherwise, add to {project.file}:"
+            yield Finding(code, message, hint, fix.lines)
+        elif any(_UNKNOWN_APP in command for command in fix.workers):
+            hint = f"Add to {project.file}, with the module that creates your Celery app for {_UNKNOWN_APP}:"
             yield Finding(code, message, hint, fix.lines)
         else:
             yield Finding.with_fix(code, message, f"Add to {project.file}:", fix)
@@ -91,7 +97,7 @@ def _of_huey(loaded: LoadedSettings) -> Iterator[_Worker]:
     queues = _options(loaded, "DJANGO_HUEY").get("queues", {}) if loaded.has_app("django_huey") else {}
     default = _options(loaded, "DJANGO_HUEY").get("default")
     for name, options in queues.items():
-        if not options.get("immediate"):
+        if not (isinstance(options, dict) and options.get("immediate")):  # it may be an instance
             pattern = _with_option("djangohuey", "--queue", name, is_default=name == default)
             yield _managed("django-huey", "djangohuey", f"--queue={name}", pattern=pattern)
 
@@ -163,15 +169,15 @@ def _of_celery(project: Project) -> Iterator[_Worker]:
     loaded = project.loaded
     if find_spec("celery") is None:  # a project's template may have settings for it
         return
-    found = _find_celery_app(project)
-    if found is None:
-        return
-    name, app = found
+    name, app = _find_celery_app(project) or (_UNKNOWN_APP, None)
     options = {key.lower(): value for key, value in {**loaded.values, **_options(loaded, "CELERY")}.items()}
+    has_jobs = bool(settings_with_beat_entries(loaded) or (app and app.conf.beat_schedule))
+    if app is None and not has_jobs and not any(options.get(key) for key in ("celery_broker_url", "broker_url")):
+        return
     if not any(value for key, value in options.items() if key.endswith("always_eager")):
         yield _Worker("Celery", f"celery --app={name} worker", r"celery\b.*\b(worker|multi)\b")
     has_app = loaded.has_app("django_celery_beat")
-    if has_app or settings_with_beat_entries(loaded) or app.conf.beat_schedule:
+    if has_app or has_jobs:
         # Celery's default scheduler stores its times in a file, and so would repeat jobs after a failover.
         scheduler = "django_celery_beat.schedulers:DatabaseScheduler" if has_app else "celery.beat:Scheduler"
         is_chosen = any(key.endswith("beat_scheduler") for key in options)
@@ -181,11 +187,14 @@ def _of_celery(project: Project) -> Iterator[_Worker]:
 
 def _find_celery_app(project: Project) -> tuple[str, Any] | None:
     """Return the value for --app, and the site's instance of Celery."""
-    for name in _CELERY_FILES:
-        for path in (*project.directory.glob(f"*/{name}"), *project.directory.glob(f"src/*/{name}")):
-            if (path.parent / "__init__.py").exists():
+    packages = {app.name: Path(app.path) for app in apps.get_app_configs() if Path(app.path) in project.app_directories}
+    packages |= {path.parent.name: path.parent for path in project.directory.glob("*/__init__.py")}
+    packages |= {path.parent.name: path.parent for path in project.directory.glob("src/*/__init__.py")}
+    for package, directory in packages.items():
+        for name in _CELERY_MODULES:
+            if (directory / f"{name}.py").exists():
                 with suppress(Exception):  # the worker reports it
-                    import_module(f"{path.parent.name}.{path.stem}")
+                    import_module(f"{package}.{name}")
     celery = sys.modules.get("celery")
     if celery is None:
         return None

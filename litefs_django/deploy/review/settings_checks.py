@@ -284,7 +284,7 @@ def _has_local_huey(loaded: LoadedSettings) -> bool:
     if not re.fullmatch(r"huey\..*Redis\w*Huey", huey_class(loaded)):
         return False
     own = loaded.values.get("HUEY") or {}
-    options = {**own, **own.get("connection", {})}
+    options = {**own, **(own.get("connection") or {})}
     if options.get("immediate") or options.get("connection_pool"):
         return False
     return bool(match_local_server(str(options.get("url") or options.get("host") or "localhost")))

@@ -26,6 +26,7 @@ _SHARE_MEDIA_ROOT = (
     "share_directories(globals(), media_root=True)",
 )
 _WRITABLE = (layout.STATE, "/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine
+_NO_PATH = ("<", "cfg://", "ext://")  # an object, and the references of dictConfig()
 _OLDEST_HUEY = (3, 5, 5)
 
 
@@ -122,7 +123,7 @@ def _check_huey_file(project: Project) -> Iterator[Finding]:
     name = huey_class(project.loaded)
     if not isinstance(value, dict) or not name.startswith("huey.") or not name.endswith(("SqliteHuey", "FileHuey")):
         return
-    options = {**value, **value.get("connection", {})}
+    options = {**value, **(value.get("connection") or {})}
     path = project.path(options.get("filename") or options.get("path") or "huey.db")
     is_provided = project.keeps(path) and not project.shares(path)  # SQLite cannot write in a shared directory
     if not options.get("immediate") and not is_provided and not path.is_relative_to(layout.STATE):
@@ -134,9 +135,10 @@ def _check_log_files(project: Project, listed: Collection[str]) -> Iterator[Find
     directory = "litefs_logs" if project.has_content(project.path("logs")) else "logs"
     for name, handler in (project.loaded.values.get("LOGGING") or {}).get("handlers", {}).items():
         place = f'LOGGING["handlers"][{json.dumps(name)}]["filename"]'
-        if not handler.get("filename") or place in listed:
+        filename = handler.get("filename")
+        if not filename or filename.startswith(_NO_PATH) or place in listed:
             continue
-        path = project.path(handler["filename"])
+        path = project.path(filename)
         if path.is_relative_to(project.root):
             is_writable = project.keeps(path)
         else:

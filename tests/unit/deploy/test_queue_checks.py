@@ -136,5 +136,8 @@ def test_the_lines_for_celery(
     assert missing_commands(site.project) == []
 
 
-def test_settings_for_celery_without_its_app(project: Path) -> None:
-    assert missing_commands(Site(project, **ENTRY).project) == []
+def test_a_celery_app_that_is_not_found(project: Path) -> None:
+    assert missing_commands(Site(project).project) == []
+    (finding,) = check_workers(Site(project, CELERY_BROKER_URL="redis://queue.test/").project)
+    assert finding.fix is None
+    assert "--app=YOUR_APP worker" in finding.lines[0]

@@ -166,16 +166,16 @@ def test_a_package_that_only_production_has(checkout: Checkout) -> None:
 def test_development_settings_stop_each_deploy(checkout: Checkout) -> None:
     checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    STATIC_URL = "/media/"', "shop/models.py": MODELS})
     checkout.add({"shop/prod.py": "from .settings import *", "../machine/facts": "listeners=80:nginx"})
-    checkout.add({SETTINGS: 'MEDIA_URL = "/media/uploads/"', ".env.production": "A=1 # one"})
+    checkout.add({SETTINGS: 'MEDIA_URL = "/media/uploads/"', ".env.production": "A=1\nB C"})
     result = checkout.deploy(*FIRST, "--base-settings=shop.settings")
     found = {"E115", "E116", "E121"}
     assert result.errors == found
-    assert all(text in result.refusal for text in ("nginx listens", "line 1: A "))
+    assert all(text in result.refusal for text in ("nginx listens", "line 2: "))
 
     checkout.add(
         {"../machine/facts": "listeners=", "litefs_settings.py": 'SILENCED_SYSTEM_CHECKS += ["litefs_django.E116"]'}
     )
-    checkout.pretend_deployed("export A='1 # one'")
+    checkout.pretend_deployed("export A=1")
     result = checkout.deploy()
     assert not result.has_begun
     assert result.errors == found - {"E116"}
@@ -207,7 +207,7 @@ def test_errors_stop_a_later_deploy(checkout: Checkout) -> None:
 def test_a_later_deploy_prints_each_warning(checkout: Checkout) -> None:
     first = checkout.deploy(*FIRST)
     checkout.pretend_deployed()
-    assert checkout.deploy().warnings == first.warnings == {"W108", "W114"}
+    assert checkout.deploy("--noinput").warnings == first.warnings == {"W108", "W114"}
 
 
 @pytest.mark.parametrize(
