@@ -13,11 +13,10 @@ from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemF
 from django.core.management import CommandError, call_command
 
 from litefs_django.checks.storages import disk_storages
-from litefs_django.deploy import layout
-from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.application import migrate
 from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
+from litefs_django.deploy.read_only import place_for_lines
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 from litefs_django.media_root import is_on_disk
@@ -55,8 +54,8 @@ def _original(path: str) -> str:
 
 
 def _place_for_options() -> str:
-    place = findings.place_for_options(Path.cwd())
-    return place if place == layout.SETTINGS_FILE else f"{place} (after LITEFS_DEPLOY = {{}}, if they lack it)"
+    place, *first_lines = place_for_lines(Path.cwd())
+    return f"{place} (after LITEFS_DEPLOY = {{}}, if they lack it)" if first_lines else place
 
 
 def _not_uploads(uploads: Path) -> list[str]:
