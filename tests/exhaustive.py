@@ -145,7 +145,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_operations.py", "test_refusals.py", REPLACEMENTS),
     ],
     "machines: DNS records and the web server": [
-        on_machines("test_dns.py", "test_web_server.py"),
+        on_machines("test_dns.py", "test_web_server.py", "test_updates.py"),
     ],
 }
 # These parts need a quiet machine, or the whole processor.

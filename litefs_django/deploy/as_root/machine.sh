@@ -14,6 +14,8 @@ RUN=/run/litefs-site
 DEPLOY=/run/litefs-deploy
 DNS=/srv/litefs-dns
 CADDY=/var/lib/caddy/.local/share/caddy
+CADDY_REPOSITORY=https://dl.cloudsmith.io/public/caddy/stable
+CADDY_KEY=/etc/apt/keyrings/litefs-caddy.asc
 UNITS=/etc/systemd/system
 ZONES=/usr/share/zoneinfo
 SOCKET=/run/litefs-site.socket
@@ -138,6 +140,7 @@ facts() {
     file_fact boot /proc/sys/kernel/random/boot_id
     [ ! -e /run/reboot-required ] || echo "needs_reboot=yes"
     [ ! -e "$CONFIG/update_failed" ] || echo "failed_update=yes"
+    [ ! -e "$UNITS/litefs-site.socket" ] || has_good_caddy || echo "old_caddy=yes"
     release_facts
     file_fact last_served "$SITE/unswitched"
     file_fact generation "$SITE/generation"
@@ -343,65 +346,88 @@ install_packages() {
     fi
 }
 
-# Before 2.8, Caddy ends a response that breaks off as if it were complete.
-is_good_caddy() { dpkg --compare-versions "$1" ge 2.8~; }
-has_good_caddy() { is_good_caddy "$(dpkg-query --show --showformat='${Version}' caddy 2> /dev/null)"; }
-
-# Prints the suite of Debian's backports. Those of Debian 12 have no Caddy.
-backports() (
-    # shellcheck disable=SC1091 # the file belongs to the machine
-    . /etc/os-release
-    [[ ${ID:-} != debian || ${VERSION_ID:-} = 12 ]] || echo "${VERSION_CODENAME:-}-backports"
-)
-
-# Prints the newest version of Caddy in apt's lists, if it is 2.8 or later.
-good_caddy_version() {
-    local version
-    version=$(apt-cache madison caddy 2> /dev/null | awk '/ Packages$/ && !found++ { print $3 }') || true
-    ! is_good_caddy "$version" || echo "$version"
+# Caddy comes last, because its repository needs curl.
+install_site_packages() {
+    local package rest=()
+    for package; do [ "$package" = caddy ] || rest+=("$package"); done
+    install_packages "${rest[@]}"
+    ((${#rest[@]} == $#)) || install_caddy
 }
 
-# Adds Debian's backports from the mirror that the machine uses, if only they have a good Caddy. apt takes no other
-# package from them. Call this after update_package_lists.
-add_backports() {
-    local suite mirror list=/etc/apt/sources.list.d/litefs-backports.list
-    suite=$(backports)
-    [[ -n $suite && -z $(good_caddy_version) ]] || return 0
-    [ -z "$(apt-get indextargets "Codename: $suite")" ] || return 0
-    # shellcheck disable=SC2016 # apt expands $(REPO_URI)
-    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' "Codename: ${suite%-backports}" | sed -n 1p)
-    [ -n "$mirror" ] || return 0
-    write "$list" <<< "deb ${mirror%/} $suite main"
+# Prints nothing unless the package is completely installed.
+installed_caddy() { dpkg-query --show --showformat='${db:Status-Status} ${Version}' caddy 2> /dev/null | sed -n 's/^installed //p' || true; }
+offered_caddy() { apt-cache policy caddy | sed -n 's/^  Candidate: \([0-9]\)/\1/p'; }
+is_good_caddy() { dpkg --compare-versions "$1" ge 2.11; }
+has_good_caddy() { is_good_caddy "$(installed_caddy)"; }
+
+# Installs Caddy 2.11 or later. If that replaces an older one, it restarts.
+install_caddy() {
+    ! has_good_caddy || return 0
     update_package_lists
-    [ -n "$(good_caddy_version)" ] || rm "$list" # a source that fails would stop each update
+    is_good_caddy "$(offered_caddy)" || add_caddy_repository
+    convert_caddy_storage
+    update_caddy
 }
 
-install_good_caddy() {
-    local version
-    version=$(good_caddy_version)
-    [ -n "$version" ] && ! has_good_caddy || return 0
+# https://caddyserver.com/docs/install#debian-ubuntu-raspbian
+add_caddy_repository() {
+    local list=/etc/apt/sources.list.d/litefs-caddy.list origin='Pin: release o=cloudsmith/caddy/stable' errors
+    local problem="This system has no Caddy 2.11 or later, and cannot get it from $CADDY_REPOSITORY."
+    local fix='Let the machine reach that address, or install such a package "caddy" yourself. Then run this again.'
+    errors=$(fetch_caddy_key 2>&1) || fail "$errors"$'\n'"$problem $fix"
+    # The repository may provide only Caddy. Ubuntu Pro gives its own packages the priority 510.
+    printf '%s\n' 'Package: caddy' "$origin" 'Pin-Priority: 600' '' 'Package: *' "$origin" 'Pin-Priority: -1' |
+        write /etc/apt/preferences.d/litefs-caddy
+    write "$list" <<< "deb [signed-by=$CADDY_KEY] $CADDY_REPOSITORY/deb/debian any-version main"
+    update_package_lists
+    ! is_good_caddy "$(offered_caddy 2> /dev/null)" || return 0
+    errors=$(apt-get update 2>&1 | grep '^[EW]:') || true
+    rm "$list" # a source that fails would stop each update
+    fail "$errors"$'\n'"$problem $fix"
+}
+
+fetch_caddy_key() {
+    local key
+    key=$(curl --fail --silent --show-error --location --proto-redir =https --max-time 60 "$CADDY_REPOSITORY/gpg.key") || return
+    [[ $key = '-----BEGIN PGP PUBLIC KEY BLOCK-----'* ]] || { echo "The download is not a key." >&2; return 1; }
+    write "$CADDY_KEY" <<< "$key"
+}
+
+# Caddy 2.6 could store the key of one ACME account with the URL of another, and renewals then fail. Without its status
+# and URL, Caddy looks an account up by its key.
+convert_caddy_storage() {
+    [ -d "$CADDY/acme" ] || return 0
+    as_caddy find "$CADDY/acme" -path '*/users/*.json' -exec sed -Ei 's/"(status|location)": "[^"]*"/"\1": ""/' {} +
+    as_caddy find "$CADDY/acme" -empty -delete # after a power cut
+    as_caddy rm -rf "$CADDY/litefs-copies"
+}
+
+# Installs the version that apt offers, unless the site's Caddyfile does not load with it.
+update_caddy() {
+    local version was_active=''
+    version=$(offered_caddy)
+    dpkg --compare-versions "$version" gt "$(installed_caddy)" || return 0
+    [[ -z $(apt-mark showhold caddy) ]] || ! has_good_caddy || return 0
+    [ ! -e "$UNITS/litefs-site.socket" ] || try_caddy "$version"
+    ! systemctl --quiet is-active caddy || was_active=yes
     quietly apt-get install --yes --no-install-recommends --option DPkg::Lock::Timeout=600 \
         --option Dpkg::Options::=--force-confold "caddy=$version"
     sync_disks
+    [ -z "$was_active" ] || quietly systemctl start caddy # the package ignores a restart that fails
 }
 
-# Only before the first release: replacing Caddy restarts it, which "upgrade" does while the machine has no visitors.
-install_first_caddy() {
-    [ ! -e "$SITE/current" ] && ! has_good_caddy || return 0
-    update_package_lists
-    add_backports
-    install_good_caddy
-}
-
-needs_good_caddy() { [ -e "$UNITS/litefs-site.socket" ] && ! has_good_caddy; }
-
-check_caddy() {
-    local fix='This distribution has no newer Caddy. Use Debian 13, or install Caddy 2.8 or later from its makers.'
-    ! has_good_caddy || return 0
-    # shellcheck disable=SC2016 # the backticks are part of the message
-    [ -z "$(backports)$(good_caddy_version)" ] || fix='To install a newer one, run `litefs_deploy upgrade-os`.'
-    fail "$fix"
-}
+try_caddy() (
+    directory=$SITE/new-caddy
+    trap 'rm -rf "$directory"' EXIT
+    rm -rf "$directory"
+    mkdir "$directory"
+    cd "$directory"
+    quietly apt-get download "caddy=$1"
+    dpkg --extract caddy_*.deb .
+    errors=$(HOME=/var/lib/caddy as_caddy usr/bin/caddy validate --config /etc/caddy/Caddyfile 2>&1) ||
+        fail "${errors##*$'\n'}"$'\n'"Caddy $1 does not load /etc/caddy/Caddyfile, so it was not installed." \
+            "Correct the files in /etc/caddy, and your own templates. Then run this again."
+)
 
 # Debian 13 and Ubuntu 24.04 have older names in a package that Debian 12 lacks. The site's data may use them, too.
 install_time_zones() {
@@ -433,8 +459,7 @@ install_litefs() {
 # install_release ID VENV [PACKAGE...] < ARCHIVE
 install_release() {
     local release=$SITE/releases/$1 venv
-    [[ " ${*:3} " != *" caddy "* ]] || install_first_caddy < /dev/null
-    (($# == 2)) || install_packages "${@:3}" < /dev/null
+    (($# == 2)) || install_site_packages "${@:3}" < /dev/null
     venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
     install_time_zones
     if [ -e "$release/installed" ] && ! has_python "$release/venv"; then
@@ -500,13 +525,9 @@ install_certificates() {
 install_caddy_repair() {
     update - "$CONFIG/repair-caddy"
     update <(printf '%s\n' '[Unit]' StartLimitIntervalSec=0 '[Service]' \
-        "ExecStartPre=-/usr/bin/python3 -IS $CONFIG/repair-caddy $CADDY --starting") \
+        "ExecStartPre=-/usr/bin/python3 -IS $CONFIG/repair-caddy $CADDY") \
         "$UNITS/caddy.service.d/litefs-repair.conf" units_changed
-    [ -z "$(repair_caddy)" ] || touch "$CONFIG"/caddy_{repaired,changed}
 }
-
-# Also syncs and copies new certificates. Caddy may work although this fails, for example on a full disk.
-repair_caddy() { [ ! -e "$CONFIG/repair-caddy" ] || as_caddy /usr/bin/python3 -IS "$CONFIG/repair-caddy" "$CADDY" || true; }
 
 # install_firewall UNIT. The node requires it only once it has worked here, so a refusal leaves the site as it was.
 install_firewall() {
@@ -527,7 +548,7 @@ check_configuration() {
     local files
     files=$SITE/releases/$1/$(node_name)
     [ -e "$files/Caddyfile" ] || return 0
-    install_caddy_repair # the check reads the local authority
+    install_caddy_repair
     install_firewall "$2"
     set_link next "$1"
     if ! cmp -s "$files/Caddyfile" /etc/caddy/Caddyfile || ! cmp -s "$files/public.Caddyfile" /etc/caddy/public.Caddyfile; then
@@ -541,6 +562,7 @@ configure() {
     files=$SITE/releases/$1/$(node_name)
     "$SITE/releases/$1/add-hosts"
     configure_system
+    install_update_timer
     for file in "$UNITS"/litefs-site-scheduled-*.{timer,service}; do
         if [[ -e $file && ! -e $files/${file##*/} ]]; then
             [[ $file != *.timer ]] || systemctl --quiet disable --now "${file##*/}"
@@ -608,10 +630,9 @@ install_connection_limit() {
 
 configure_system() {
     local profile=/etc/apparmor.d/fusermount3 own=/etc/apparmor.d/local/fusermount3 rules
-    # After an automatic update, needrestart would restart all nodes at about the same time.
+    # After any run of apt, needrestart would restart the node, without regard to the other machines.
     # shellcheck disable=SC2016 # $nrconf is a variable of Perl
-    [ -e /etc/needrestart/conf.d/litefs-site.conf ] ||
-        write /etc/needrestart/conf.d/litefs-site.conf <<< '$nrconf{override_rc}{qr(^(litefs-site|caddy))} = 0;'
+    update - /etc/needrestart/conf.d/litefs-site.conf <<< '$nrconf{override_rc}{qr(^(litefs-|caddy))} = 0;'
     # Since 25.04, Ubuntu lets fusermount3 mount only in a few directories.
     rules="mount fstype={fuse,fuse.*} -> $STATE/**/, umount $STATE/**/,"
     if [ -e "$profile" ]; then
@@ -634,14 +655,13 @@ reload_caddy() {
         systemctl --quiet enable caddy
         systemctl reset-failed caddy 2> /dev/null || true # fails if the unit is not loaded
         # The package's own configuration has no socket through which it could be replaced.
-        # After a reload, Caddy would still use the name of a damaged account.
-        { [[ -S /var/lib/caddy/admin.socket && ! -e $CONFIG/caddy_repaired ]] &&
-            delaying_visitors systemctl reload caddy 2> /dev/null; } || quietly systemctl restart caddy
-        rm -f "$CONFIG"/caddy_{repaired,changed}
+        { [ -S /var/lib/caddy/admin.socket ] && delaying_visitors systemctl reload caddy 2> /dev/null; } ||
+            quietly systemctl restart caddy
+        rm -f "$CONFIG/caddy_changed"
     fi
 }
 
-# After a reload, Caddy 2.6 accepts connections before it has loaded its certificates, and their handshakes fail. So the
+# A reload closes the connections that have not sent their first request yet, and a restart refuses new ones. So the
 # first packet of each new connection is dropped during the command, and the visitor sends it again after a second. If
 # this script dies, the rule expires. Without nftables in the kernel, the command runs anyway.
 delaying_visitors() {
@@ -667,13 +687,12 @@ configure_public() {
     install_order_timer
     if (($# > 1)); then
         if [ -e "$CONFIG/caddy_changed" ] || (($(orders_within 3600) < 4)); then
-            prepare_order
+            note_order
             touch "$CONFIG/caddy_changed"
         else
             echo postponed
         fi
     elif ! needs_reload; then
-        forget_account_urls
         echo unchanged
         return
     fi
@@ -698,23 +717,18 @@ certificate_errors() {
 orders_within() { content "$CONFIG/orders" | awk -v since=$((EPOCHSECONDS - $1)) '$1 > since' | wc -l; }
 
 # At its next reload, Caddy orders all that it lacks.
-prepare_order() {
-    forget_account_urls
-    echo "$EPOCHSECONDS" >> "$CONFIG/orders"
-}
+note_order() { echo "$EPOCHSECONDS" >> "$CONFIG/orders"; }
 
 # The timer's job. Each order makes the next pause 15 minutes longer.
 order_again() {
     local domains
     [ ! -e "$DEPLOY/token" ] && systemctl --quiet is-enabled litefs-site && systemctl --quiet is-active caddy || return 0
-    forget_account_urls # for renewals, too
-    repair_caddy
     # A new domain is not public before the last step of its deploy.
     mapfile -t domains < <(grep -oP 'https://\K[^\s,]+' /etc/caddy/public.Caddyfile | grep -xFf <(xargs -n 1 < "$CONFIG/domains"))
     if [ -z "$(without_certificate "${domains[@]}")" ]; then
         rm -f "$CONFIG/orders"
     elif (($(orders_within $((900 * $(content "$CONFIG/orders" | wc -l)))) == 0)); then
-        prepare_order
+        note_order
         # reload_caddy could remove a deploy's marker. With a faulty Caddyfile, its restart would stop all domains.
         delaying_visitors systemctl reload caddy
     fi
@@ -724,9 +738,8 @@ install_order_timer() {
     local unit=$UNITS/litefs-certificates
     update <(
         echo 'set -euo pipefail'
-        declare -p PATH CADDY CONFIG DEPLOY
-        declare -f as_caddy content delaying_visitors forget_account_urls order_again orders_within prepare_order \
-            repair_caddy without_certificate
+        declare -p PATH CONFIG DEPLOY
+        declare -f content delaying_visitors note_order order_again orders_within without_certificate
         echo order_again
     ) "$CONFIG/order-certificates"
     update <(printf '%s\n' '[Unit]' 'Description=Order missing certificates' '[Service]' Type=oneshot TimeoutStartSec=5min \
@@ -756,18 +769,6 @@ receive_certificate() {
             mkdir -p "../certificates/${path%/*}"; rm -rf "../certificates/$path"; mv -T "$path" "../certificates/$path"
         done
         rm -r "$0"' "$CADDY/received"
-}
-
-# Caddy 2.6 registers one ACME account per domain concurrently, and can store the key of one with the URL of another.
-# Renewals then fail. Clearing the account's status and URL makes Caddy look it up by its key.
-forget_account_urls() {
-    local file
-    for file in "$CADDY"/acme/*/users/*/*.json; do
-        if grep -qs '"location": "http' "$file"; then
-            as_caddy sed -Ei 's/"(status|location)": "[^"]*"/"\1": ""/' "$file"
-            sync "$file"
-        fi
-    done
 }
 
 # The DNS service (records/DESIGN.md)
@@ -960,16 +961,72 @@ move_data() {
 
 # Updates
 
+# The machines' times are spread evenly over the day (DESIGN.md, "Updates"). Prints this one's.
+update_time() {
+    sort -k 2 "$CONFIG/hosts" | awk '$1 == "127.0.0.1" { position = NR - 1 }
+        END { minutes = 150 + int(1440 * position / NR); printf "%02d:%02d UTC", minutes / 60 % 24, minutes % 60 }'
+}
+
+install_update_timer() {
+    local unit=$UNITS/litefs-updates timer
+    update <(
+        echo 'set -euo pipefail'
+        declare -p PATH LC_ALL DEBIAN_FRONTEND NEEDRESTART_SUSPEND CADDY_KEY CADDY_REPOSITORY CONFIG DEPLOY SITE STATE UNITS
+        declare -f as_caddy fail fetch_caddy_key has_good_caddy install_packages installed_caddy is_good_caddy \
+            note_needed_reboot offered_caddy quietly sync_disks try_caddy update_automatically update_caddy \
+            update_package_lists write
+        echo update_automatically
+    ) "$CONFIG/install-updates"
+    # A stop must not interrupt dpkg.
+    update <(printf '%s\n' '[Unit]' 'Description=Install security updates' '[Service]' Type=oneshot Nice=10 \
+        KillMode=process TimeoutStartSec=2h "ExecStart=/bin/bash $CONFIG/install-updates") "$unit.service" updates_changed
+    timer=$(printf '%s\n' '[Timer]' "OnCalendar=$(update_time)" '[Install]' WantedBy=timers.target)
+    update - "$unit.timer" updates_changed <<< "$timer"
+    if [ -e "$CONFIG/updates_changed" ]; then
+        # apt's own timer has the same hour on all machines.
+        printf '%s\n' 'APT::Periodic::Unattended-Upgrade "0";' 'Unattended-Upgrade::Automatic-Reboot "false";' |
+            write /etc/apt/apt.conf.d/99litefs-updates
+        systemctl stop litefs-updates.timer 2> /dev/null || true # it would make up for an earlier time at once
+        systemctl --quiet enable --now litefs-updates.timer # also reloads the units
+        rm "$CONFIG/updates_changed"
+    fi
+}
+
+# The timer's job.
+update_automatically() {
+    while [ -e "$DEPLOY/token" ]; do
+        ((SECONDS < 1200)) || return 0
+        sleep 5
+    done
+    trap '(($? == 0)) || touch "$CONFIG/update_failed"; note_needed_reboot' EXIT
+    [ ! -e "$CADDY_KEY" ] || fetch_caddy_key || true # it may have a new subkey; the last check reports a failure
+    update_package_lists
+    install_packages unattended-upgrades
+    unattended-upgrade --verbose
+    sync_disks
+    [ ! -e "$UNITS/litefs-site.socket" ] || update_caddy
+    quietly apt-get update --error-on=any # only now, so that one failing source does not hold back the others
+    rm -f "$CONFIG/update_failed"
+}
+
+# Debian's packages do not create this file for a library, nor for a kernel before unattended-upgrades is installed.
+note_needed_reboot() {
+    if [ -n "$(find /boot -maxdepth 1 -name 'vmlinu[xz]-*' -cnewer /run/systemd/journal/socket)" ] ||
+        grep -qsE ' r-xp .* /(usr|lib)/.* \(deleted\)$' /proc/[0-9]*/maps; then
+        touch /run/reboot-required
+    fi
+}
+
 # Prints "yes" if there are updates, or if packages have changed since the boot.
 needs_update() {
     local changed
+    [ ! -e "$CADDY_KEY" ] || fetch_caddy_key 2> /dev/null || true
     update_package_lists
-    ! needs_good_caddy || add_backports
     quietly apt-get update --error-on=any
     # Not /var/lib/dpkg/status, which each run of dpkg rewrites.
     changed=$(find /var/lib/dpkg/info -name '*.list' -newer /run/systemd/journal/socket -print -quit)
     if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || -n $changed ]] ||
-        { needs_good_caddy && [ -n "$(good_caddy_version)" ]; }; then
+        [[ -e /run/reboot-required || -e $CONFIG/update_failed ]]; then
         echo yes
     fi
 }
@@ -977,10 +1034,11 @@ needs_update() {
 turn_visitors_away() { touch "$DEPLOY/hold-visitors"; }
 
 upgrade() {
+    [ ! -e "$UNITS/litefs-site.socket" ] || update_caddy
     quietly apt-get --yes --with-new-pkgs --option DPkg::Lock::Timeout=600 --option Dpkg::Options::=--force-confdef \
         --option Dpkg::Options::=--force-confold upgrade
-    ! needs_good_caddy || install_good_caddy
     sync_disks
+    rm -f "$CONFIG/update_failed"
 }
 
 # The node stops first: it needs Caddy to hand its role over.
@@ -1062,9 +1120,7 @@ clean() {
     for path in "$SITE"/venvs/*/; do
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
     done
-    repair_caddy > /dev/null
     if [ -e "$UNITS/litefs-site.socket" ]; then
-        or_warn "With its version of Caddy, a download that breaks off looks complete to the visitor." check_caddy
         or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections
     fi
     sync_disks

@@ -55,7 +55,6 @@ class _Opening:
         self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate, by the last `_read_missing`
         self._copied: set[tuple[Machine, str]] = set()  # each machine and domain that has got a copy
         self._postponed: set[Machine] = set()  # those that may not order again yet
-        self._unchanged: set[Machine] = set()  # those whose Caddy was not reloaded
 
     def run(self) -> None:
         cluster = self._cluster
@@ -67,9 +66,6 @@ class _Opening:
         for group in groups:
             cluster.each(self._configure, group, may_die=True)
         wait_for(self._catch_up, _RETRY_TIME, pause=1.0)
-        # Each of Caddy's attempts can create an account.
-        changed = [machine for machine in cluster.data_nodes if machine not in self._unchanged]
-        cluster.each(lambda machine: machine.change("forget_account_urls"), changed, may_die=True)
         reasons = cluster.each(self._explain, self._lacking(), may_die=True)
         if reasons:
             raise DeployError(
@@ -91,7 +87,6 @@ class _Opening:
         self._copy_to(machine)
         outcome = machine.change("configure_public", self._release, *self._missing[machine])
         if outcome == "unchanged":
-            self._unchanged.add(machine)
             return
         if outcome == "postponed":
             self._postponed.add(machine)

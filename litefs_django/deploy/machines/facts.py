@@ -55,6 +55,7 @@ class Facts:
     has_fuse: bool = False
     needs_reboot: bool = False  # an updated kernel or library is not in use yet
     has_failed_update: bool = False  # the last automatic update has failed
+    has_old_caddy: bool = False  # it has served a site, and its Caddy is older than 2.11
 
     node: str = ""  # its name, once a deploy has claimed it
     secret_key: str = field(default="", repr=False)
@@ -107,6 +108,7 @@ class Facts:
             has_fuse=bool(found["fuse"]),
             needs_reboot=bool(found["needs_reboot"]),
             has_failed_update=bool(found["failed_update"]),
+            has_old_caddy=bool(found["old_caddy"]),
             node=found["node"],
             secret_key=found["secret_key"],
             litefs_secret=found["litefs_secret"],

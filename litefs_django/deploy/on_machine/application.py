@@ -1,19 +1,17 @@
 """Wraps the site's WSGI or ASGI application for gunicorn. templates/gunicorn.conf.py-tpl calls `wsgi` or `asgi`.
 
-Requests come from Caddy through a Unix socket, which has no client address. Caddy sends the address of its peer as
-X-Forwarded-For, and the peer's own X-Forwarded-For as Proxied. The wrapper gives the site the visitor's address
-instead. It also refuses a request that has waited in the socket for too long.
+Requests come from Caddy through a Unix socket, which has no client address. Caddy sends the visitor's address as
+X-Forwarded-For, and the wrapper gives it to the site. It also refuses a request that has waited in the socket for too
+long.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import re
 import sys
 import time
-from collections.abc import Callable, Sequence
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -35,11 +33,8 @@ from django.utils.module_loading import import_string
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.site_log import print_warnings
 
-_FORWARDED_FOR = b"x-forwarded-for"
-_PROXIED = b"proxied"
 _HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
-# Like 192.0.2.1:443, [2001:db8::1] or [2001:db8::1]:443.
-_WITH_PORT = re.compile(r"([\d.]+):\d+|\[(.+)\](?::\d+)?")
+_LOCAL = "127.0.0.1"  # the client of a request that has not passed through Caddy
 
 
 def post_worker_init(worker: object) -> None:
@@ -48,30 +43,23 @@ def post_worker_init(worker: object) -> None:
         Path(path).touch()
 
 
-def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+def wsgi(path: str) -> Callable[..., Any]:
     """Load the WSGI application at the dotted `path`, and return its wrapper."""
     site = _load(path)
-    proxies = _trusted_networks(trusted_proxies)
 
     def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
             start_response("503 Service Unavailable", _HEADERS)
             return [NOT_SAVED]
-        peer = environ.get("HTTP_X_FORWARDED_FOR", "")
-        chain = environ.pop("HTTP_PROXIED", "")
-        client = _client_address(peer, chain, proxies)
-        environ["REMOTE_ADDR"] = client
-        if "HTTP_X_FORWARDED_FOR" in environ:
-            environ["HTTP_X_FORWARDED_FOR"] = client
+        environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR", _LOCAL)
         return site(environ, start_response)
 
     return application
 
 
-def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+def asgi(path: str) -> Callable[..., Any]:
     """Load the ASGI application at the dotted `path`, and return its wrapper."""
     site = _load(path)
-    proxies = _trusted_networks(trusted_proxies)
 
     async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         headers = dict(scope.get("headers", ()))
@@ -80,16 +68,8 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
             await send({"type": "http.response.start", "status": 503, "headers": sent})
             await send({"type": "http.response.body", "body": NOT_SAVED})
             return
-        peer = headers.get(_FORWARDED_FOR, b"").decode("latin-1")
-        chain = headers.get(_PROXIED, b"").decode("latin-1")
-        client = _client_address(peer, chain, proxies)
-        site_headers = []
-        for name, value in scope.get("headers", ()):
-            if name == _FORWARDED_FOR:
-                site_headers.append((name, client.encode("latin-1")))
-            elif name != _PROXIED:
-                site_headers.append((name, value))
-        await site({**scope, "client": (client, 0), "headers": site_headers}, receive, send)
+        client = headers.get(b"x-forwarded-for", b"").decode("latin-1") or _LOCAL
+        await site({**scope, "client": (client, 0)}, receive, send)
 
     return application
 
@@ -134,41 +114,3 @@ def _has_expired(start: str) -> bool:
     """Return True for a request whose visitor has given up. It must not write when the server is back, hours later."""
     # Caddy's X-Request-Start is rounded down to whole seconds.
     return start.isdecimal() and time.time() > int(start) + MAX_WAIT + 1
-
-
-def _trusted_networks(proxies: Sequence[str]) -> list[IPv4Network | IPv6Network]:
-    # Caddy passes a proxy's plain HTTP to its own port 443, so this machine is one of the proxies.
-    return [ip_network(proxy) for proxy in (*proxies, "127.0.0.1")] if proxies else []
-
-
-def _client_address(peer: str, chain: str, proxies: Sequence[IPv4Network | IPv6Network]) -> str:
-    """Return the visitor's address. `peer` has connected to Caddy, and has sent `chain` as X-Forwarded-For.
-
-    Each proxy appends its own peer. So any entry before the last untrusted address may be forged.
-    """
-    client = _parse_address(peer) if proxies else None
-    if client is None:
-        return peer or "127.0.0.1"
-    for entry in reversed(chain.split(",")):
-        is_trusted = any(client in network for network in proxies)
-        if not is_trusted:
-            break
-        sender = _parse_address(entry)
-        if sender is None:
-            break
-        client = sender
-    return str(client)
-
-
-def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Return the address without its port and its zone (%eth0), or None if it is invalid."""
-    text = text.strip()
-    if match := _WITH_PORT.fullmatch(text):
-        text = match[1] or match[2]
-    try:
-        address = ip_address(text.partition("%")[0])
-    except ValueError:
-        return None
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        return address.ipv4_mapped
-    return address

@@ -142,7 +142,7 @@ class ReleaseBuilder:
             "pysyncobj": own_pin("pysyncobj"),
             "requirements": self._requirements,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
-            "application": repr(f"{kind}({site.application!r}, {deploy.trusted_proxies!r})"),
+            "application": repr(f"{kind}({site.application!r})"),
             "proxy_fix": PROXY_FIX,
         }
 

@@ -1,4 +1,4 @@
-"""Puts a release on the machines. The running site does not change."""
+"""Puts a release on the machines. The running site does not change, except that an old Caddy is replaced."""
 
 from __future__ import annotations
 
@@ -109,6 +109,7 @@ def install(cluster: Cluster, console: Console, release: Release, archive: Path)
     missing = [machine for machine in cluster.machines if release.id not in machine.facts.releases]
     if missing:
         _install_litefs(cluster, console)
+        _replace_old_caddies(console, missing)
         with console.step(f"Installing release {release.id} on {names(missing)}"):
             cluster.each(lambda machine: _install_release(machine, release, archive), missing)
     cluster.each(lambda machine: _check_configuration(machine, release))
@@ -126,6 +127,14 @@ def _install_litefs(cluster: Cluster, console: Console) -> None:
             machine.change("install_litefs", binary.VERSION, data=programs[machine.facts.architecture])
 
         cluster.each(copy_to, missing)
+
+
+def _replace_old_caddies(console: Console, machines: list[Machine]) -> None:
+    """Replace one after the other, because each restarts."""
+    for machine in machines:
+        if machine.facts.has_old_caddy:
+            with console.step(f"Updating Caddy on {machine.name}"):
+                machine.change("install_caddy")
 
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:

@@ -20,11 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
+from tests.system.deploy import caddy_repository
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups, show_limit
 
 COMPUTER = "10.0.0.100"
-PROGRAMS = ("apt-ftparchive", "ip", "mmdebstrap", "pebble", "ssh", "systemd-nspawn")
+CADDY_REPOSITORY = "10.0.0.199"
+PROGRAMS = ("apt-ftparchive", "gpg", "ip", "mmdebstrap", "pebble", "ssh", "systemd-nspawn")
 SYSTEM = ("systemd", "systemd-sysv", "dbus", "openssh-server", "iproute2", "sudo")
 FOR_A_SITE = ("caddy", "ca-certificates", "curl", "fuse3", "nftables", "python3-venv")
 STRICT_SETUPTOOLS = "78.0.1"  # rejects a key in the setup.cfg of PySyncObj, as a future version will
@@ -71,19 +73,20 @@ def _with_time_zones(packages: Sequence[str], debian: int) -> Sequence[str]:
     return [*packages, "tzdata-legacy"] if debian >= 13 else packages
 
 
-def image_with_packages(debian: int, *, has_backports: bool = True) -> Path:
+def image_with_packages(debian: int, *, has_old_caddy: bool = False) -> Path:
     """Return an image with the packages that a deploy would install. Its Caddy does not start.
 
-    Earlier releases did not use Debian's backports.
+    Earlier releases have installed the system's own Caddy.
     """
-    has_backports = has_backports and debian >= 13
 
     def build(root: Path) -> None:
         run("cp", "--archive", image(debian), root)
         shutil.copytree(debian_mirror("site", *FOR_A_SITE, debian=debian), root / "mirror/debs")
+        shutil.copy(caddy_repository.package(), root / "mirror/caddy.deb")
+        caddy_repository.trust(root)
         packages = " ".join(_with_time_zones(FOR_A_SITE, debian))
-        if has_backports:
-            packages = packages.replace("caddy", f"/mirror/debs/dists/{_SUITES[debian]}-backports/caddy_*.deb")
+        if not has_old_caddy:
+            packages = packages.replace("caddy", "/mirror/caddy.deb")
         install = f"apt-get install --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io {packages}"
         script = f"apt-get update; {install}; systemctl disable caddy; rm -r /mirror"
         # litefs-site gets the next free system id. For a backup in /shared, it must be the same as in image().
@@ -91,7 +94,7 @@ def image_with_packages(debian: int, *, has_backports: bool = True) -> Path:
         variables = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
         run("unshare", "--net", "chroot", root, "sh", "-ec", script, env=variables)
 
-    return built_once(f"debian-{debian}-for-a-site{'-with-backports' if has_backports else ''}", build)
+    return built_once(f"debian-{debian}-with-{'old' if has_old_caddy else 'new'}-caddy", build)
 
 
 def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
@@ -103,31 +106,9 @@ def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
         copy = f'--extract-hook=cp "$1"/var/cache/apt/archives/*.deb {shlex.quote(str(directory))}'
         run("mmdebstrap", "--variant=extract", include, copy, _KEYRING, _SUITES[debian], directory.with_name("root"))
         run("sh", "-ec", "apt-ftparchive packages . > Packages", cwd=directory)
-        _write_release(directory, Origin="Debian", Codename=_SUITES[debian])
-        if debian >= 13:
-            _add_backports(directory, _SUITES[debian])
+        caddy_repository.write_release(directory, Origin="Debian", Codename=_SUITES[debian])
 
     return built_once(f"mirror-{debian}-{name}-{zlib.crc32(include.encode()):08x}", build)
-
-
-def _add_backports(mirror: Path, suite: str) -> None:
-    """Add their Caddy, in a suite that no machine uses at first."""
-    backports = f"{suite}-backports"
-    directory = mirror / "dists" / backports
-    index = directory / f"main/binary-{run('dpkg', '--print-architecture').strip()}/Packages"
-    index.parent.mkdir(parents=True)
-    sources = '"$1"/etc/apt/sources.list'
-    add_source = f"--setup-hook=sed -n '1s/ {suite} / {backports} /p' {sources} > {sources}.d/backports.list"
-    copy = f'--extract-hook=cp "$1"/var/cache/apt/archives/caddy_*.deb {shlex.quote(str(directory))}'
-    options = ["--variant=extract", f"--include=caddy/{backports}", add_source, copy, _KEYRING]
-    run("mmdebstrap", *options, suite, mirror.with_name("backports"))
-    run("sh", "-ec", 'apt-ftparchive packages dists > "$0"', index, cwd=mirror)
-    _write_release(directory, Codename=backports, NotAutomatic="yes", ButAutomaticUpgrades="yes", Components="main")
-
-
-def _write_release(directory: Path, **fields: str) -> None:
-    options = [f"--option=APT::FTPArchive::Release::{name}={value}" for name, value in fields.items()]
-    (directory / "Release").write_text(run("apt-ftparchive", *options, "release", ".", cwd=directory))
 
 
 def _own_requirements() -> list[str]:
@@ -177,6 +158,7 @@ class Machines(CleanedUp):
         self._system = system
         self.later_system: Path | None = None  # for the machines after the first
         self._stack = ExitStack()
+        self.caddy_repository = directory / "caddy-repository"  # exists once a machine has booted
         self.running: dict[int, ExitStack] = {}
         self._networks: dict[int, int] = {}
         self.builders = {1}  # the machines that build PySyncObj; a wheel saves the others some seconds
@@ -254,6 +236,8 @@ class Machines(CleanedUp):
 
     def boot(self, *numbers: int) -> None:
         """Turn machines on. One that had lost power keeps its disk."""
+        if not self.caddy_repository.exists():
+            self._serve_caddy_repository()
         for number in numbers:
             self._turn_on(number)
         for number in numbers:
@@ -261,6 +245,16 @@ class Machines(CleanedUp):
             wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)  # type: ignore[misc]
             if self.memory_limit:
                 self.run(number, show_limit(self.memory_limit))
+
+    def _serve_caddy_repository(self) -> None:
+        shutil.copytree(caddy_repository.built(), self.caddy_repository)
+        pid = self._new_namespaces(self._stack)
+        link = f"ip link add repository master switch up type veth peer name eth0 netns {pid}"
+        run(*self.enter(self.computer), *link.split())
+        run(*self.enter(pid), "sh", "-ec", f"ip link set eth0 up; ip address add {CADDY_REPOSITORY}/24 dev eth0")
+        process = caddy_repository.serve(self.caddy_repository, self.enter(pid, self.caddy_repository))
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
 
     def _turn_on(self, number: int) -> None:
         disk = self.directory / f"machine{number}"
@@ -321,6 +315,7 @@ class Machines(CleanedUp):
             etc / "ssh" / "sshd_config.d",
             etc / "sudoers.d",
             etc / "apt/apt.conf.d",
+            etc / "systemd/system/litefs-updates.timer.d",
             etc / "systemd/system/litefs-site.service.d",
             disk / "work",
             disk / "root",
@@ -330,13 +325,13 @@ class Machines(CleanedUp):
         links = "/mirror/wheels" if number in self.builders else "/mirror/wheels /mirror/wheels/built"
         files = {
             "hostname": f"machine{number}\n",
-            "hosts": f"127.0.0.1 localhost\n127.0.1.1 machine{number}\n",
+            "hosts": f"127.0.0.1 localhost\n127.0.1.1 machine{number}\n{CADDY_REPOSITORY} {caddy_repository.HOST}\n",
             "resolv.conf": f"nameserver {COMPUTER}\n",  # without one, Docker would use public servers
             "passwd": f"{(system / 'etc/passwd').read_text()}admin:*:1000:100::/:/bin/sh\n",
             # Python compiles the few modules that are used.
             "pip.conf": f"[global]\nno-index = true\nfind-links = {links}\n[install]\ncompile = false\n",
-            # The mirror's backports have no signature.
-            "apt/apt.conf.d/unsigned": "Acquire::AllowInsecureRepositories 1;\nAPT::Get::AllowUnauthenticated 1;\n",
+            # No test may depend on the time of day.
+            "systemd/system/litefs-updates.timer.d/off.conf": "[Unit]\nConditionPathExists=/run/allow-updates\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",
             # LimitNICE has no effect on a host without CAP_SYS_RESOURCE, and a busy primary would lose its lease.
             "systemd/system/litefs-site.service.d/nice.conf": "[Service]\nAmbientCapabilities=CAP_SYS_NICE\n",
@@ -345,6 +340,7 @@ class Machines(CleanedUp):
         }
         for name, text in files.items():
             (etc / name).write_text(text)
+        caddy_repository.trust(disk / "changes")
         if number > 1:  # each worker loads the site at each switch; the first machine shows that several work
             workers = etc / "systemd/system/litefs-site.service.d/workers.conf"
             workers.write_text("[Service]\nEnvironment=WEB_CONCURRENCY=1\n")

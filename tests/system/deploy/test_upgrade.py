@@ -14,7 +14,7 @@ from tests.released import LAST, unpack
 from tests.support.machine import wait_until
 from tests.support.variants import runs_last_release
 from tests.system.deploy.machines import Machines, image_with_packages
-from tests.system.deploy.project import DOMAIN, Project, request, visitors
+from tests.system.deploy.project import DOMAIN, Project, count_certificates, request, visitors
 from tests.system.deploy.saved_site import MODELS, URLS, page, primary, texts
 from tests.system.deploy.test_first_year import passed_second
 from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
@@ -37,8 +37,8 @@ pytestmark = runs_last_release
 
 
 @pytest.fixture(autouse=True)
-def _without_backports(machines: Machines, debian: int) -> None:
-    machines.later_system = image_with_packages(debian, has_backports=False)
+def _with_old_caddy(machines: Machines, debian: int) -> None:
+    machines.later_system = image_with_packages(debian, has_old_caddy=True)
 
 
 def as_site(machines: Machines, number: int, script: str) -> str:
@@ -104,9 +104,12 @@ def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> 
         project.next_release()
         output = project.deploy("--noinput")
         assert "the deploy stops all nodes" in output
+        assert "Updating Caddy on web1" in output
         assert output.endswith("Healthy.\n")
         assert "its litefs_django is too old" in project.deploy("rollback", code=1)
     assert page(machines, 1)["release"] == 2
+    assert machines.run(1, "caddy version").startswith("v2.11")
+    assert count_certificates(machines) == 1
     assert download(project, "after") == before
     check_urls(machines, urls, 1)
 
@@ -117,7 +120,6 @@ def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> 
 
     as_site(machines, 1, "ls __pycache__/manage.*.pyc")  # compiled and synced, although nothing imports it
     assert project.deploy("secret-key").splitlines()[-1] == as_site(machines, 1, "printf $SECRET_KEY")
-    machines.run(1, f"ls {CADDY}/litefs-copies/certificates/*/*/*.crt")
     machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")
     wait_until(lambda: request(machines, 1)[0] == 200, "it serves")
 

@@ -1,4 +1,4 @@
-"""Caddy's version, the limit on its connections, and a restore to before a release's migrations."""
+"""The limit on Caddy's connections, and a restore to before a release's migrations."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import Crowd
-from tests.system.deploy.machines import Machines, image_with_packages
+from tests.system.deploy.machines import Machines
 from tests.system.deploy.memory import GIGABYTE
 from tests.system.deploy.project import DOMAIN, Project, request
-from tests.system.deploy.saved_site import BROKEN_EXPORT, FIRST, MODELS, URLS, primary
+from tests.system.deploy.saved_site import FIRST, MODELS, primary
 
 pytestmark = pytest.mark.exhaustive
 
@@ -49,25 +49,13 @@ def test_20000_connections(project: Project, machines: Machines) -> None:
     machines.run(first, "nft flush ruleset; systemctl restart caddy; nft list table inet litefs_connections")
 
 
-def test_an_old_caddy_and_a_restore(project: Project, machines: Machines) -> None:
+def test_a_restore_to_before_migrations(project: Project, machines: Machines) -> None:
     machines.set_hosts({DOMAIN: [1]})
-    machines.later_system = image_with_packages(13, has_backports=False)
     machines.preinstall()
     machines.boot(1)
-    project.append(URLS, BROKEN_EXPORT)
-    # The mirror has no backports at first.
-    machines.run(1, "mount -t tmpfs none /mirror/debs/dists; install -d -m 777 /backup")
-    output = project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data", "--backup=file:///backup")
-    assert "a download that breaks off looks complete" in output
-    assert request(machines, 1, "/export/")[0] == 200
-    machines.run(1, "umount /mirror/debs/dists")
-    assert project.deploy("upgrade-os", answers="y\n").endswith("Healthy.\n")
-    assert "IncompleteRead" in request(machines, 1, "/export/")[1]
-    machines.run(1, "nft list table inet litefs_connections")
-    restore_to_before_migrations(project, machines)
+    machines.run(1, "install -d -m 777 /backup")
+    project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data", "--backup=file:///backup")
 
-
-def restore_to_before_migrations(project: Project, machines: Machines) -> None:
     def moment() -> str:
         return machines.run(1, "date --utc '+%F %T+00:00'; sleep 1").strip()
 
@@ -81,7 +69,7 @@ def restore_to_before_migrations(project: Project, machines: Machines) -> None:
     field = '    topic = models.ForeignKey("Topic", models.CASCADE, default=1)\n'
     project.replace(MODELS, "    note = ", f"{field}    note = ")
     project.manage("makemigrations", "--name=entry_topic")
-    assert "breaks off" not in project.deploy("--noinput")
+    project.deploy("--noinput")
     project.next_release()  # so that no stored release fits the old data
     project.deploy("--noinput")
 

@@ -20,12 +20,21 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.packing.rendering import render
 from tests.support.local_server import LocalServer
-from tests.support.machine import conda_package, free_ports, wait_until
-from tests.support.requirements import require_program
+from tests.support.machine import free_ports, wait_until
+from tests.system.deploy.caddy_repository import caddy_program
 
 Get = Callable[..., tuple[int, str, str]]
 
 PROXY = "127.0.0.2"
+VISITOR = "127.0.0.3"
+# The visitor's address, by the X-Forwarded-For of a trusted proxy.
+CLIENTS = {
+    "198.51.100.1": "198.51.100.1",
+    "203.0.113.9, 198.51.100.1": "198.51.100.1",
+    "203.0.113.9,198.51.100.1, 2001:db8::5": "198.51.100.1",
+    "198.51.100.1:5000": "198.51.100.1",
+    "[2001:0db9::1]:5000": "2001:db9::1",
+}
 IS_IMMUTABLE = {
     "current/static/staticfiles.json": False,
     "current/static/css/a.css": False,
@@ -43,7 +52,9 @@ class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
-        names = ["X-Forwarded-For", "Proxied", "X-Forwarded-Proto"] if self.path.endswith("client") else ["Host"]
+        names = (
+            ["X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto"] if self.path.endswith("client") else ["Host"]
+        )
         if self.path.startswith("/LITEFS"):
             names = []
         if self.path == "/waited":
@@ -66,7 +77,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool, shared_static:
         (directory / name).write_text(text)
     values = {
         "site": {"static_prefix": "/static/", "extras": ["prometheus"]},
-        "deploy": {"domains": ["site.test"], "private_proxies": [PROXY]},
+        "deploy": {"domains": ["site.test"], "private_proxies": [PROXY], "trusted_proxies": [PROXY, "2001:db8::/64"]},
         "layout": vars(layout)
         | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"}
         | {"HOLD_VISITORS": directory / "leaving", "READY_SECONDS": directory / "seconds"},
@@ -116,10 +127,9 @@ def running(program: str, directory: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-@pytest.fixture(params=["Debian's", "2.11"])
-def program(request: pytest.FixtureRequest) -> str:
-    require_program("micromamba" if request.param == "2.11" else "caddy")
-    return str(conda_package("caddy=2.11") / "caddy") if request.param == "2.11" else "caddy"
+@pytest.fixture
+def program() -> str:
+    return str(caddy_program())
 
 
 @pytest.fixture(params=["alone", "short way", "long way"])
@@ -164,11 +174,13 @@ def test_templates(get: Get, tmp_path: Path) -> None:
 
 
 def check_proxies(get: Get) -> None:
-    proxied = {"X_Forwarded_For": "192.0.2.1, 192.0.2.2", "X_Forwarded_Proto": "https", "Proxied": "forged"}
-    assert get("/client", Proxied="forged")[2] == "127.0.0.1||https"
+    proxied = {"X_Forwarded_For": "192.0.2.1", "X_Forwarded_Proto": "https", "X_Forwarded_Host": "forged"}
+    assert get("/client", source=VISITOR, **proxied)[2] == f"{VISITOR}|site.test|https"
     assert get("/waited", Litefs_Waited="9") == (200, "", "")
-    assert get("/client", source=PROXY, **proxied)[2] == f"{PROXY}|192.0.2.1, 192.0.2.2|https"
-    assert get("http://site.test/client", source=PROXY, **proxied)[2] == "127.0.0.1|192.0.2.1, 192.0.2.2|https"
+    assert get("/client", source=PROXY)[2] == f"{PROXY}|site.test|https"
+    for chain, client in CLIENTS.items():
+        for url in ("/client", "http://site.test/client"):
+            assert get(url, source=PROXY, **proxied | {"X_Forwarded_For": chain})[2] == f"{client}|site.test|https"
     assert get("http://site.test/litefs/readiness", source=PROXY, **proxied)[0] == 404
     assert get("http://site.test/", source=PROXY, X_Forwarded_Proto="http")[0] == 308
     assert get("http://site.test/", **proxied) == (508, "", f"This site would redirect in a loop. {PROXY_FIX}")
@@ -182,7 +194,7 @@ def check_own_urls(get: Get, paused: Path) -> None:
     assert [get(path, "127.0.0.1")[0] for path in ("/", "/litefs/readiness")] == [421, 421]
     assert [get(f"/litefs/{name}")[0] for name in ("dns", "generation", "readiness", "serving/../dns")] == [404] * 4
     assert get("http://site.test/litefs/metrics")[0] == 308
-    assert get("http://site.test/litefs/serving?client", Proxied="forged")[2] == "127.0.0.1||https"
+    assert get("http://site.test/litefs/serving?client")[2] == "127.0.0.1|site.test|https"
     assert get("/LITEFS/serving")[2] == get("/LITEFS/metrics")[2] == "site.test"  # the server gets the usual spelling
     paused.touch()
     assert get("/litefs/serving") == get("http://site.test/litefs/serving") == (200, "no-store", "")

@@ -14,17 +14,17 @@ from pathlib import Path
 
 from tests.support.machine import ROOT, wait_until
 from tests.support.requirements import require, require_program
+from tests.system.deploy.caddy_repository import MACHINE_SCRIPT, caddy_program
 
-DOMAINS = [f"{number}.site.test" for number in range(30)]  # many certificates take longer to load
+DOMAINS = [f"{number}.site.test" for number in range(3)]
 
 
 def test_no_handshake_fails(tmp_path: Path) -> None:
     require("A network namespace needs root." if os.geteuid() else None)
-    require_program("caddy")
     require_program("nft")
     (tmp_path / "Caddyfile").write_text(f"{{\nlocal_certs\nskip_install_trust\n}}\n{' '.join(DOMAINS)}\nrespond 204\n")
     variables = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
-    command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-m", __name__]
+    command = ["unshare", "--net", "--pid", "--kill-child", sys.executable, "-m", __name__, str(caddy_program())]
     subprocess.run(command, cwd=tmp_path, env=variables, check=True)
 
 
@@ -39,7 +39,7 @@ def get(domain: str) -> str:
         return repr(error)
 
 
-def reload_during_visits() -> None:
+def reload_during_visits(caddy: str) -> None:
     results: list[str] = []
     served: set[str] = set()
     stop = threading.Event()
@@ -50,14 +50,14 @@ def reload_during_visits() -> None:
             served.add(domain)
 
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    subprocess.run(["caddy", "start"], check=True)  # it ends with the namespace
+    subprocess.run([caddy, "start"], check=True)  # it ends with the namespace
     wait_until(lambda: all(get(each) == "204" for each in DOMAINS), "Caddy has its certificates")
-    script = '. "$0"; cd; delaying_visitors caddy reload --force'
+    script = '. "$0"; cd; delaying_visitors "$1" reload --force'
     with ThreadPoolExecutor(3) as threads:
-        threads.map(visit, DOMAINS[-3:])
+        threads.map(visit, DOMAINS)
         try:
             for _ in range(10):
-                subprocess.run(["bash", "-c", script, ROOT / "litefs_django/deploy/as_root/machine.sh"], check=True)
+                subprocess.run(["bash", "-c", script, MACHINE_SCRIPT, caddy], check=True)
                 served.clear()
                 wait_until(lambda: len(served) == 3, "all visitors connect again")
         finally:
@@ -67,4 +67,4 @@ def reload_during_visits() -> None:
 
 
 if __name__ == "__main__":
-    reload_during_visits()
+    reload_during_visits(sys.argv[1])

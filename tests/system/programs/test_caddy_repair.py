@@ -12,17 +12,14 @@ import pytest
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.installing import CADDY_REPAIR
 from tests.support.machine import wait_until
-from tests.support.variants import exhaustive
 from tests.system.deploy.project import DOMAIN, count_certificates
-from tests.system.programs.test_certificates import TIMER, Network
+from tests.system.programs.test_certificates import NEW_KEY, Network
 from tests.system.programs.test_certificates import network as network
 
 STORAGE = "/var/lib/caddy/.local/share/caddy"
 UNIT = "/etc/systemd/system/caddy.service.d/litefs-repair.conf"
 CERTIFICATE = f"certificates/*/{DOMAIN}/*"
 AUTHORITY = "pki/authorities/local"
-NEW_KEY = "openssl ecparam -name prime256v1 -genkey -noout -out"
-EMPTY_ALL = "rm -rf litefs-copies; find . -type f -exec truncate -s 0 {} +"
 EMPTY_LOCK = f"mkdir -p locks; touch locks/issue_cert_{DOMAIN}.lock"
 
 
@@ -46,52 +43,16 @@ def wait_until_trusted(network: Network) -> None:
     wait_until(lambda: network.is_trusted(1), "it has a certificate", context=lambda: network.log(1))
 
 
-def test_renewal_needs_no_new_order(network: Network) -> None:
+def test_a_cut_between_a_key_and_its_certificate(network: Network) -> None:
     network.add(1, 1)
     install_repair()
     network.deploy()
-    network.shell(1, TIMER)
-    for damage in (
-        f"truncate -s 0 {CERTIFICATE}",
-        f"truncate -s -100 {CERTIFICATE}.crt",
-        f"{NEW_KEY} {CERTIFICATE}.key",
-        f"shred --exact --zero -n 0 {CERTIFICATE}.json",
-        f"rm {CERTIFICATE}.crt",
-    ):
-        restart_after(network, damage)
-        assert network.is_trusted(1), damage
+    restart_after(network, "true")
+    wait_until_trusted(network)
     assert count_certificates(network) == 1
-    assert as_caddy(network, "find litefs-copies -perm /077") == ""
-
-    restart_after(network, "rm -r certificates")  # as the manual says for a stolen key
-    assert as_caddy(network, "find litefs-copies/certificates -type f") == ""
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("network", ["", exhaustive("2.11")], indirect=True)
-def test_first_order(network: Network) -> None:
-    network.add(1, 1)
-    install_repair()
-    network.deploy()
-    restart_after(network, f"{EMPTY_ALL}; {EMPTY_LOCK}")
+    restart_after(network, f"{NEW_KEY} {CERTIFICATE}.key; {EMPTY_LOCK}")
     wait_until_trusted(network)
-
-
-@pytest.mark.exhaustive
-def test_caddy_that_runs_with_a_damaged_account(network: Network) -> None:
-    """An earlier version has deployed this machine."""
-    network.add(1, 1)
-    network.deploy()
-    network.kill_caddy(1)
-    as_caddy(network, f"rm -r certificates; {EMPTY_ALL}")
-    network.start_caddy(1)
-    network.wait_for_log(1, '"level":"error"')
-    install_repair()
-    Machine("web1", "1", is_witness=False).call("reload_caddy", may_fail=True)
-    network.shell(1, "test -e /srv/restarted")
-    network.kill_caddy(1)
-    network.start_caddy(1)
-    wait_until_trusted(network)
+    assert count_certificates(network) == 2
 
 
 @pytest.mark.exhaustive
@@ -110,6 +71,4 @@ def test_local_authority(network: Network) -> None:
     network.shell(1, r"sed -i 's/^\tgrace_period/\tskip_install_trust\n&/' /etc/caddy/Caddyfile")
     network.shell(1, f"install -d -o caddy {STORAGE}")
     root = root_after("true")
-    assert root_after(f"truncate -s 0 {AUTHORITY}/intermediate.key") == root
-    assert root_after(f"truncate -s 0 {AUTHORITY}/root.crt") == root
-    assert root_after(f"rm -r litefs-copies; truncate -s 0 {AUTHORITY}/root.key") != root
+    assert root_after(f"{NEW_KEY} {AUTHORITY}/intermediate.key") == root

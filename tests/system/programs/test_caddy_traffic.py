@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from unittest.mock import Mock
@@ -31,7 +31,7 @@ from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.signing import HOP
 from litefs_django.forwarding.transport import NotSent, OutgoingRequest
 from tests.support.local_server import LocalServer
-from tests.support.machine import wait_until
+from tests.support.machine import free_ports, wait_until
 from tests.system.programs.test_caddy import grant_lease, program, running, write_files
 from tests.unit.forwarding.test_clients import empty_pool
 
@@ -48,6 +48,8 @@ class Server(BaseHTTPRequestHandler):
         if self.path == "/socket":
             self.wfile.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
             self.wfile.write(self.rfile.readline())
+        elif self.path == "/broken":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
         elif self.path in STREAMS:
             self.wfile.write(f"HTTP/1.0 200 OK\r\nContent-Type: {STREAMS[self.path]}\r\n\r\nfirst\n".encode())
             self.wfile.write(self.machine.last_lines.get(timeout=60))
@@ -225,6 +227,29 @@ def test_responses(machine: Machine, state: str) -> None:
             assert response.readline() == b"first\n"
             machine.last_lines.put(b"last\n")
             assert response.read() == b"last\n"
+
+
+@pytest.mark.parametrize("way", ["short", "long"])
+def test_a_broken_download_is_an_error(machine: Machine, way: str) -> None:
+    grant_lease(machine.directory)
+    if way == "long":
+        machine.be_own_peer()
+    machine.start()
+    # Caddy may close the connection before it has passed the head on.
+    with pytest.raises((IncompleteRead, ConnectionError)):
+        machine.page("/broken")
+
+
+def test_a_retried_post_keeps_its_body(machine: Machine) -> None:
+    """The first peer refuses the connection. Of the templates' proxies, only that for challenges retries."""
+    public = machine.directory / "public.Caddyfile"
+    peers = f"localhost:{free_ports(1)[0]} localhost:{machine.own}"
+    public.write_text(public.read_text().replace(f"localhost:{machine.other}", peers, 1))
+    machine.replace("\t\tabort\n", "\t\timport to_server\n")
+    machine.start()
+    for _ in range(2):
+        with machine.request("/.well-known/acme-challenge/token", b"form") as response:
+            assert (response.status, response.read()) == (200, b"form")
 
 
 @pytest.mark.exhaustive

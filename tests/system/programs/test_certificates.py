@@ -24,8 +24,9 @@ from litefs_django.deploy.machines import machine as machine_module
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.rendering import render
-from tests.support.machine import conda_package, wait_until
+from tests.support.machine import wait_until
 from tests.support.requirements import require, require_program
+from tests.system.deploy.caddy_repository import caddy_program
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
 from tests.system.deploy.project import DOMAIN, count_certificates, request, start_pebble
 from tests.unit.deploy.disk import write
@@ -50,12 +51,11 @@ esac"""
 CLOSE = "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 80 reject; }'"
 NO_AUTHORITY = CLOSE.replace("input", "output").replace("80", "14000")
 OPEN = "nft delete table ip t"
+NEW_KEY = "openssl ecparam -name prime256v1 -genkey -noout -out"
 TIMER = "bash /srv/config/order-certificates"
 
 
 class Network(Machines):
-    caddy = Path("/usr/bin/caddy")
-
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, directory)
         self._caddies: dict[int, subprocess.Popen[bytes]] = {}
@@ -69,7 +69,7 @@ class Network(Machines):
         run(*self.enter(self.computer), *link.split())
         self.shell(number, f"ip link set eth0 address 02:00:00:00:00:0{number} up")
         self.shell(number, f"ip address add {address(number)}/24 dev eth0; cd {disk}; {MOUNTS}")
-        self.shell(number, f"mount --bind {self.caddy} /usr/bin/caddy")
+        self.shell(number, f"mount --bind {caddy_program()} /usr/bin/caddy")
         self.start_caddy(number)
 
     def start_caddy(self, number: int) -> None:
@@ -129,7 +129,7 @@ class Network(Machines):
 
 
 @pytest.fixture
-def network(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
+def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
     require("A network namespace needs root." if os.geteuid() else None)
     for program in ("caddy", "nft", "pebble"):
         require_program(program)
@@ -137,9 +137,6 @@ def network(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     write(tmp_path, {"litefs_deploy/public.Caddyfile": AUTHORITIES, "script": script})
     monkeypatch.setattr(machine_module, "_SCRIPT", tmp_path / "script")
     with Network(tmp_path) as network:
-        if version := getattr(request, "param", ""):
-            require_program("micromamba")
-            network.caddy = conda_package(f"caddy={version}") / "caddy"
 
         def command(machine: Machine, *remote: str, **options: object) -> list[str]:
             return [*network.enter_network(int(machine.destination)), "sh", "-c", machine_module._FRAME, "sh", *remote]
@@ -177,7 +174,6 @@ def test_a_deploy_orders_again_after_caddy_has_given_up(network: Network) -> Non
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("network", ["", "2.11"], indirect=True)
 def test_orders_are_limited_and_the_timer_continues(network: Network) -> None:
     def reloads_after(minutes: int) -> int:
         """Run the timer's job as if the four orders were this old."""
@@ -250,11 +246,12 @@ def test_a_machine_whose_order_fails_gets_a_copy(network: Network, monkeypatch: 
 
 
 @pytest.mark.exhaustive
-def test_an_account_with_another_key_is_usable_after_a_deploy(network: Network) -> None:
-    """With two domains, Caddy sometimes stores the key of another account."""
+@pytest.mark.parametrize("damage", [f"{NEW_KEY} acme/*/users/*/default.key", "truncate -s 0 acme/*/users/*/*"])
+def test_the_accounts_of_an_old_caddy_are_usable(network: Network, damage: str) -> None:
     network.add(1, 1)
     network.deploy()
-    new_key = "openssl ecparam -name prime256v1 -genkey -noout -out acme/*/users/*/default.key"
-    network.shell(1, f"cd /var/lib/caddy/.local/share/caddy; {new_key}; rm -r certificates")
-    network.shell(1, "/usr/local/sbin/systemctl reload caddy")
+    network.kill_caddy(1)
+    network.shell(1, f"cd /var/lib/caddy/.local/share/caddy; {damage}; rm -r certificates")
+    Machine("web1", "1", is_witness=False).call("convert_caddy_storage")
+    network.start_caddy(1)
     wait_until(lambda: count_certificates(network) == 2, "it has a new certificate", context=lambda: network.log(1))

@@ -176,15 +176,6 @@ def test_a_lasting_problem_causes_no_wait() -> None:
     assert cluster.poll_health.call_count == 2
 
 
-def test_the_account_of_a_late_certificate_is_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(certificates, "_CHALLENGE_TIME", 0)
-    cluster = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock())
-    cluster.machines = [machine := Mock(is_witness=False)]
-    machine.ask.side_effect = ["site.test", "site.test", ""]
-    certificates.open_to_visitors(cluster, "id", ["site.test"])
-    assert [call.args[0] for call in machine.mock_calls[-2:]] == ["without_certificate", "forget_account_urls"]
-
-
 def test_an_unchanged_caddy_needs_two_calls() -> None:
     cluster = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock())
     machine = Mock(is_witness=False)

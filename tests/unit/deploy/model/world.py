@@ -23,7 +23,7 @@ DOMAIN = "site.test"
 # The migrations of each version of the code. A and Z serve first. F does not start, and neither does G.
 MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": ["credit"], "G": ["credit", "python"]}
 # Changes that have no effect on a node.
-_UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
+_UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public"}
 _UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
 _UNNOTICED |= {"confirm_copy", "receive_copy"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them

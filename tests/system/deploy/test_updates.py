@@ -1,0 +1,104 @@
+"""Caddy from its own repository, and the updates that a machine installs by itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.system.deploy import caddy_repository
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import DOMAIN, Project, count_certificates, request
+from tests.system.deploy.saved_site import BROKEN_EXPORT, URLS
+
+pytestmark = pytest.mark.exhaustive
+
+FIRST = (DOMAIN, "root@10.0.0.1", "--no-copy-data")
+UPDATE = "systemctl start litefs-updates || { journalctl -u litefs-updates -n 50; false; }"
+CADDY_VERSION = "dpkg-query --show --showformat='${Version}' caddy"
+NODE = "systemctl show --property=MainPID litefs-site"
+# Publishes version $1 of a package with the program $2, as Debian's security team would.
+SECURITY_UPDATE = """
+publish() {
+    mkdir -p /srv/security /tmp/package/DEBIAN; cd /srv/security
+    install -D /usr/bin/sleep "/tmp/package$2"
+    fields="Package: demo\\nVersion: $1\\nArchitecture: all\\nMaintainer: test\\nDescription: test\\n"
+    printf "$fields" > /tmp/package/DEBIAN/control
+    dpkg-deb --build /tmp/package demo.deb
+    digest() { sha256sum "$1" | cut -d ' ' -f 1; }
+    printf "${fields}Filename: ./demo.deb\\nSize: $(stat -c %s demo.deb)\\nSHA256: $(digest demo.deb)\\n" > Packages
+    printf '%s\\n' 'Origin: Debian' 'Label: Debian-Security' 'Codename: trixie-security' "Date: $(date -Ru)" SHA256: \\
+        " $(digest Packages) $(stat -c %s Packages) Packages" > Release
+    echo 'deb [trusted=yes] file:/srv/security ./' > /etc/apt/sources.list.d/security.list
+}
+publish """
+
+
+def needs_reboot(machines: Machines) -> bool:
+    return machines.ssh(1, "test -e /run/reboot-required").returncode == 0
+
+
+@pytest.mark.parametrize("more_debs", [["unattended-upgrades"]])
+def test_updates(project: Project, machines: Machines) -> None:
+    machines.set_hosts({DOMAIN: [1]})
+    machines.builders.clear()
+    machines.boot(1)
+    project.append(URLS, BROKEN_EXPORT)
+    refuse_a_repository_without_signature(project, machines)
+    assert project.deploy(*FIRST).endswith("Healthy.\n")
+    assert "IncompleteRead" in request(machines, 1, "/export/")[1]
+    machines.run(1, "touch /run/allow-updates; systemctl start litefs-updates.timer")
+    assert "02:30:00 UTC" in machines.run(1, "systemctl list-timers litefs-updates.timer")
+
+    node = machines.run(1, NODE)
+    update_the_system(machines)
+    update_caddy(machines)
+    assert machines.run(1, NODE) == node
+    assert count_certificates(machines) == 1
+
+    assert "upgrade-os" in project.deploy("status")
+    assert "does not load" in project.deploy("upgrade-os", answers="y\n", code=1)
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package("2.11.3"))
+    output = project.deploy("upgrade-os", answers="y\n")
+    assert "Updated and rebooted: web1." in output
+    assert machines.run(1, CADDY_VERSION) == "2.11.3"
+    assert "upgrade-os" not in project.deploy("status")
+
+
+def refuse_a_repository_without_signature(project: Project, machines: Machines) -> None:
+    signed = machines.caddy_repository / "deb/debian/dists/any-version/InRelease"
+    text = signed.read_text()
+    signed.write_text(text.replace("Components", "Label: changed\nComponents"))
+    assert "This system has no Caddy 2.11 or later" in project.deploy(*FIRST, code=1)
+    machines.run(1, "! command -v caddy && apt-get update --error-on=any")
+    signed.write_text(text)
+
+
+def update_the_system(machines: Machines) -> None:
+    machines.run(1, f"{SECURITY_UPDATE} 1 /usr/bin/demo; dpkg --install demo.deb; systemd-run demo 1000")
+    machines.run(1, UPDATE)
+    assert not needs_reboot(machines)
+    assert '"0"' in machines.run(1, "apt-config dump APT::Periodic::Unattended-Upgrade")
+
+    machines.run(1, f"{SECURITY_UPDATE} 2 /usr/bin/demo; {UPDATE}")
+    assert machines.run(1, "dpkg-query --show demo").split() == ["demo", "2"]
+    assert needs_reboot(machines), "a process runs the old program"
+
+    machines.run(1, "systemctl stop 'run-*.service'; rm /run/reboot-required")
+    machines.run(1, f"{SECURITY_UPDATE} 3 /boot/vmlinuz-9; {UPDATE}")
+    assert needs_reboot(machines)
+
+
+def update_caddy(machines: Machines) -> None:
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package("2.11.1"))
+    machines.run(1, UPDATE)
+    assert machines.run(1, CADDY_VERSION) == "2.11.1"
+    assert request(machines, 1)[0] == 200
+
+    # Debian's Caddy 2.6 stands in for a version that no longer knows a directive.
+    unfit = caddy_repository.package("2.11.2", Path("/usr/bin/caddy"))
+    caddy_repository.publish(machines.caddy_repository, unfit)
+    assert "Caddy 2.11.2 does not load /etc/caddy/Caddyfile" in machines.ssh(1, UPDATE).stdout
+    assert machines.run(1, CADDY_VERSION) == "2.11.1"
+    assert request(machines, 1)[0] == 200
+    machines.run(1, "test -e /etc/litefs-site/update_failed")
