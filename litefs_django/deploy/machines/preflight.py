@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -18,7 +19,8 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import addresses_of_machines
-from litefs_django.deploy.packing.requirements import PythonOrigin, Requirements
+from litefs_django.deploy.packing.requirements import Requirements
+from litefs_django.deploy.packing.resolving import Target
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
@@ -255,22 +257,31 @@ def _check_absent(cluster: Cluster) -> None:
             raise DeployError(f"{error}\nIts node is running, and would keep the old release. Repair its SSH access.")
 
 
+def _python_of(machine: Machine) -> str:
+    """Return the version that the machine has, or will get from its system; "" if it is unknown."""
+    return machine.facts.python or _DEBIAN_PYTHONS.get(machine.facts.os, "")
+
+
+def find_targets(cluster: Cluster) -> set[Target]:
+    """Return the kinds of the machines. If no machine's Python is known, assume that of this computer."""
+    known = [machine for machine in cluster.machines if _python_of(machine)]
+    targets = {Target.parse(_python_of(machine), machine.facts.architecture) for machine in known}
+    return targets or {Target.parse(platform.python_version(), "x86_64")}
+
+
 def _check_python(cluster: Cluster, requirements: Requirements) -> None:
-    for machine in cluster.machines:
-        version = machine.facts.python or _DEBIAN_PYTHONS.get(machine.facts.os)
-        if not version:
-            continue
-        major_and_minor = version.split(".")[:2]
-        if tuple(map(int, major_and_minor)) >= requirements.python:
-            continue
+    for machine in filter(_python_of, cluster.machines):
+        version = _python_of(machine)
+        major, minor = map(int, version.split(".")[:2])
         fix = "Use a newer version of Debian or Ubuntu on it"
-        reason = requirements.python_reason
-        if reason.origin is PythonOrigin.PYPROJECT:
-            fix += f', or write ">={".".join(major_and_minor)}" there and update the lock file'
-        elif reason.origin is PythonOrigin.DEPENDENCY:
-            fix += ", or require an older version"
-        needed = ".".join(map(str, requirements.python))
-        raise DeployError(f"{machine} has Python {version}, but {reason.name} needs {needed}. {fix}.")
+        if (major, minor) < (3, 11):
+            raise DeployError(f"{machine} has Python {version}, but litefs_django needs 3.11. {fix}.")
+        if (major, minor) < requirements.python:
+            needed = ".".join(map(str, requirements.python))
+            raise DeployError(
+                f"{machine} has Python {version}, but pyproject.toml requires {needed}. {fix}, or write "
+                f'">={major}.{minor}" there and update the lock file.'
+            )
 
 
 def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:

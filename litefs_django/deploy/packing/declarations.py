@@ -46,6 +46,12 @@ class Pyproject:
             value = value.get(key, {})
         return value
 
+    def oldest_python(self) -> tuple[int, ...]:
+        """Return the lower bound for Python; () without one."""
+        declared = self.get("project.requires-python") or self.get("tool.poetry.dependencies.python")
+        found = re.search(r"(?:>=|~=?|==|\^)\s*(\d+)\.(\d+)", str(declared))
+        return tuple(map(int, found.groups())) if found else ()
+
     def declared(self) -> list[str]:
         """Return the requirements for production from the standard tables."""
         own = [f"{self.name}[{extra}]" for extra in self.extras]
@@ -94,13 +100,13 @@ class Pyproject:
 
     def _command_to_lock(self) -> str | None:
         """Return the command of the tool whose own tables decide what is installed; None if pip needs no help."""
-        if _names_other_packages(self.get("tool.uv.sources")) or self.has_uv_index():
+        if _names_other_packages(self.get("tool.uv.sources")) or self._has_uv_index():
             return "uv lock"
         if _names_other_packages(self.poetry_table()) or self.get("tool.poetry.source"):
             return "poetry lock"
         return "pdm export --prod -o requirements.txt" if self.get("tool.pdm.source") else None
 
-    def has_uv_index(self) -> bool:
+    def _has_uv_index(self) -> bool:
         keys = {*self.get("tool.uv"), *read_toml(self.path.with_name("uv.toml"))}
         return bool(keys & {"index", "index-url", "extra-index-url", "find-links"})
 
@@ -113,7 +119,8 @@ def from_table(table: dict[str, Any]) -> Iterator[str]:
         if isinstance(version, str) and set(entry) <= {"version", "extras", "source", "index"}:
             version = re.sub(r"^[~^](?=\d)", ">=", version)
             version = re.sub(r"^(?=\d)", "==", version)
-            yield name + version if parse(name + version) else name
+            wanted = f"{name}[{','.join(entry['extras'])}]" if entry.get("extras") else name
+            yield wanted + version if parse(wanted + version) else wanted
 
 
 def _names_other_packages(names: Iterable[str]) -> bool:
@@ -122,7 +129,7 @@ def _names_other_packages(names: Iterable[str]) -> bool:
 
 
 def _read_files(names: Iterable[str], directory: Path, seen: set[Path]) -> list[str]:
-    return [line for name in names for line in read_lines(directory / name, directory, seen)]
+    return [line for name in names for line in read_lines(directory / name, directory, seen, [])]
 
 
 def read_setup(directory: Path, seen: set[Path]) -> list[str]:

@@ -89,18 +89,19 @@ def _more_exact_files(path: Path) -> Iterator[Path]:
                 yield other
 
 
-def read(directory: Path, path: Path, seen: set[Path]) -> list[str]:
-    """Return the lines for pip. Add the requirements files that they come from to `seen`."""
+def read(directory: Path, path: Path, seen: set[Path]) -> tuple[list[str], list[str]]:
+    """Return the lines for pip, and the constraints. Add the requirements files that they come from to `seen`."""
     if path.name in _EXPORTS:
         raise DeployError(f'The machines cannot install from {path}. Run "{_EXPORTS[path.name]}".')
     try:
         if path.name in LOCKS:
-            return LOCKS[path.name](path, Pyproject(directory))
+            return LOCKS[path.name](path, Pyproject(directory)), []
         if path.name == "pyproject.toml":
-            return Pyproject(directory).read_unlocked(seen)
+            return Pyproject(directory).read_unlocked(seen), []
         if path.stem == "setup":
-            return read_setup(directory, seen)
-        return list(read_lines(path, directory, seen))
+            return read_setup(directory, seen), []
+        constraints: list[str] = []
+        return list(read_lines(path, directory, seen, constraints)), constraints
     except (KeyError, TypeError, AttributeError, ValueError, configparser.Error) as error:
         raise DeployError(
             f"{path} cannot be read ({type(error).__name__}: {error}). Correct it, or replace it by a requirements.txt."

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import platform
 import sys
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -66,6 +67,17 @@ def make_site_files() -> bytes:
     for path in sorted(source.glob("*.py")):
         files[f"{name}/{path.name}"] = path.read_bytes()
     return _zip(files)
+
+
+def project_metadata(root: Path) -> Iterator[tuple[str, str]]:
+    """Yield the files through which an installed project finds its own version and entry points."""
+    for installed in metadata.distributions():
+        origin = json.loads(installed.read_text("direct_url.json") or "{}").get("url", "")
+        if origin.rstrip("/") == root.as_uri():
+            directory = f"{installed.name.replace('-', '_')}-{installed.version}.dist-info"
+            fields = f"Metadata-Version: 2.1\nName: {installed.name}\nVersion: {installed.version}\n"
+            yield f"{directory}/METADATA", fields
+            yield f"{directory}/entry_points.txt", installed.read_text("entry_points.txt") or ""
 
 
 def _zip(files: Mapping[str, bytes]) -> bytes:

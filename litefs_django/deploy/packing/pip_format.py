@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -29,7 +29,6 @@ PLATFORMS = [
     for micro in (0, 99)
     for processor in ("x86_64", "aarch64")
 ]
-SHIPPED_CONSTRAINTS = "-c site/"  # a release has the project in "site"; templates/install matches this text, too
 _ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _INCLUDE = re.compile(r"(?:-(?P<short>[rc])\s*|--(?P<long>requirement|constraint)[=\s]+)(?P<path>(?!https?:)\S.*)")
 # Splits any line. Only the target must be there.
@@ -44,34 +43,14 @@ _NOT_A_PATH = re.compile(r"-|\$|[\w+.@-]{2,}:")  # begins an option, a variable 
 _NAME_IN_URL = re.compile(r"[#&]egg=(?P<egg>[\w.-]+)|(?P<file>[\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b")
 _OWN_EDITABLE = re.compile(r"^# Editable .*\(litefs.django==.*\n(#.*\n)*-e .*", re.MULTILINE)  # from "pip freeze"
 _COMMENT = re.compile(r"(^|\s)#.*")
-_DECLARED_ENCODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a user's file, with Unix line ends. Raise DeployError."""
+    """Return the text of a user's file, with Unix line ends. "pip freeze" in PowerShell writes UTF-16."""
     try:
-        return path.read_text(_find_encoding(path))
-    except (OSError, UnicodeError, LookupError) as error:
-        raise DeployError(f"{path} cannot be read: {getattr(error, 'strerror', error)}.") from error
-
-
-def _find_encoding(path: Path) -> str:
-    """Return the encoding as pip does, but never guess from the locale. "pip freeze" in PowerShell writes UTF-16."""
-    data = path.read_bytes()
-    # UTF-32 comes first, because its mark can begin with that of UTF-16.
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if data.startswith(codecs.BOM_UTF8):
-        return "utf-8-sig"
-    if path.suffix in (".cfg", ".lock", ".toml") or path.name == "Pipfile":
-        # These formats cannot declare an encoding, so "# Video encoding: ffmpeg" is only a comment.
-        return "utf-8"
-    for line in data.splitlines()[:2]:
-        if declared := _DECLARED_ENCODING.match(line):
-            return declared[1].decode()
-    return "utf-8"
+        return path.read_text(json.detect_encoding(path.read_bytes()), "replace")
+    except OSError as error:
+        raise DeployError(f"{path} cannot be read: {error.strerror}.") from error
 
 
 def split_lines(text: str) -> list[str]:
@@ -89,9 +68,14 @@ def split_lines(text: str) -> list[str]:
     return [line for line in lines if line]
 
 
-def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
-    """Yield the lines of this file and of those that it includes, except files in `seen`. Add all to `seen`."""
-    if path.resolve() in seen:
+def read_lines(
+    path: Path, root: Path, seen: set[Path], constraints: list[str], above: tuple[Path, ...] = ()
+) -> Iterator[str]:
+    """Yield the lines of this file and of those that it includes, and collect the lines of its constraints files.
+
+    Add all these files to `seen`. `above` has the files that lead here, so that a loop ends.
+    """
+    if path.resolve() in above:
         return
     seen.add(path.resolve())
     for line in split_lines(read_text(path)):
@@ -99,13 +83,12 @@ def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
         if include is None:
             yield _relocate_links(line, path.parent, root)
             continue
-        other = (path.parent / include["path"].strip("\"'")).resolve()
+        other = path.parent / include["path"].strip("\"'")
+        lines = list(read_lines(other, root, seen, constraints, (*above, path.resolve())))
         if include["short"] == "r" or include["long"] == "requirement":
-            yield from read_lines(other, root, seen)
-        elif other.is_relative_to(root.resolve()):
-            yield f"{SHIPPED_CONSTRAINTS}{other.relative_to(root.resolve()).as_posix()}"
+            yield from lines
         else:
-            raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
+            constraints += lines
 
 
 def _relocate_links(line: str, directory: Path, root: Path) -> str:
@@ -115,15 +98,6 @@ def _relocate_links(line: str, directory: Path, root: Path) -> str:
     if parts["links"] and os.path.isdir(links) and not os.path.isabs(parts["target"]):
         return f"--find-links {os.path.relpath(links, root)}"
     return line
-
-
-def read_constraints(lines: Iterable[str], root: Path, seen: set[Path]) -> Iterator[str]:
-    """Yield the lines of the constraints files that these lines name."""
-    for line in lines:
-        if line.startswith(SHIPPED_CONSTRAINTS):
-            found = list(read_lines(root / line.removeprefix(SHIPPED_CONSTRAINTS), root, seen))
-            yield from found
-            yield from read_constraints(found, root, seen)
 
 
 def _parts(line: str) -> re.Match[str]:
@@ -152,18 +126,17 @@ def relocate(line: str, directory: Path, root: Path) -> str:
     path = local_path(line, directory)
     parts = _parts(line)
     if path is None:
-        return line
+        return line[parts.end("editable") :].lstrip("= ") if parts["editable"] else line
     if not path.is_relative_to(root) and path.resolve().is_relative_to(root.resolve()):
         path = root / path.resolve().relative_to(root.resolve())  # a symbolic link leads into the project
     if path.is_relative_to(root):
         name = "." if path == root else f"./{path.relative_to(root).as_posix()}"
         option = "--find-links " if parts["links"] else ""
         return f"{option}{name}{parts['extras'] or ''}{parts['rest']}"
-    exists = os.path.exists(path)
-    if parts["target"].startswith("/") and (parts["links"] or (path.name.endswith(_ARCHIVES) and not exists)):
-        return line  # may be on the machines
+    if parts["links"] and parts["target"].startswith("/"):
+        return line  # the machines may have the same directory
     fix = f"Move it into {root}, or require it from an index or from git."
-    if not exists:
+    if not os.path.exists(path):
         fix = 'Write NAME==VERSION instead, as "pip list --format=freeze" does, also under conda.'
     raise DeployError(f'The requirement "{line}" is outside of the project, so the machines do not have it. {fix}')
 
@@ -192,12 +165,23 @@ def package_name(line: str) -> str:
     return ""
 
 
-def applies(requirement: Requirement, platform: dict[str, str], extras: Iterable[str] = ()) -> bool:
-    """Return True if a machine of this kind installs the requirement, for a package with these extras."""
+def is_option(line: str) -> bool:
+    return line.startswith("-")
+
+
+def hashes_in(line: str) -> list[str]:
+    return re.findall(r"\s--hash[=\s]+(\S+)", line)
+
+
+def _applies(requirement: Requirement, platform: dict[str, str], extras: Iterable[str] = ()) -> bool:
     marker = requirement.marker
     return marker is None or any(marker.evaluate(platform | {"extra": extra}) for extra in ("", *extras))
 
 
 def may_apply(requirement: Requirement, extras: Iterable[str] = ()) -> bool:
-    """Return True if some kind of machine installs this requirement."""
-    return any(applies(requirement, platform, extras) for platform in PLATFORMS)
+    """Return True if some kind of machine installs this requirement, for a package with these extras."""
+    return any(_applies(requirement, platform, extras) for platform in PLATFORMS)
+
+
+def always_applies(requirement: Requirement) -> bool:
+    return all(_applies(requirement, platform) for platform in PLATFORMS)

@@ -26,11 +26,11 @@ from litefs_django.deploy.on_machine.site_files.unshared import below_static
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.git import find_commit
-from litefs_django.deploy.packing.installed import own_metadata
 from litefs_django.deploy.packing.rendering import render
-from litefs_django.deploy.packing.requirements import Requirements, own_pin
+from litefs_django.deploy.packing.resolving import Resolution
 
 MANIFEST = "release.json"
+PYLOCK = "pylock.toml"
 _ID_LENGTH = 12  # hexadecimal digits
 _SCRIPTS = ("run", "start", "install", "build", "add-hosts")
 # Each node has a directory in the release, beside these entries of the archive and of machine.sh.
@@ -56,7 +56,7 @@ class Release:
     shared: Mapping[str, str] = field(default_factory=dict)  # the path of each shared directory, by name
     replaced_secrets: Sequence[str] = ()
     readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
-    requirements_time: str = ""  # of the last --update-requirements
+    has_pylock: bool = False  # releases of machine format 13 and earlier lack that file
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     has_backup: bool | None = None  # None if the release does not say
     has_alerts: bool | None = None
@@ -92,7 +92,7 @@ class _Ids(NamedTuple):
 class ReleaseBuilder:
     """Renders the templates for a site, and writes them into an archive with the project's files."""
 
-    def __init__(self, site: Site, requirements: Requirements, files: Mapping[str, Path]) -> None:
+    def __init__(self, site: Site, requirements: Resolution, files: Mapping[str, Path]) -> None:
         self.site = site
         self.root = requirements.root  # the deployed directory: that of manage.py, or one above it
         self._requirements = requirements
@@ -109,7 +109,7 @@ class ReleaseBuilder:
         """Yield the name and the text of each generated file."""
         values = self._template_values()
         yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
-        for name, text in own_metadata(self.root):
+        for name, text in own_package.project_metadata(self.root):
             yield f"metadata/{name}", text
         for name in _SCRIPTS:
             yield name, render(self.site.project, name, values)
@@ -122,9 +122,6 @@ class ReleaseBuilder:
         """Return the context of all templates. A project's own templates use these names, too."""
         site = self.site
         deploy = site.deploy
-        wheel = own_package.WHEEL_NAME
-        if site.extras:
-            wheel += f"[{','.join(site.extras)}]"
         kind = "asgi" if site.is_asgi else "wsgi"
         return {
             "site": site,
@@ -136,10 +133,8 @@ class ReleaseBuilder:
             "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
             "shared_static": below_static(deploy.shared_directories),
             "run_path": shlex.quote(site.run_path),
-            "wheel": shlex.quote(wheel),
+            "wheel": shlex.quote(own_package.WHEEL_NAME),
             "static_releases": ("current", "next", "previous"),
-            "servers": shlex.join(self._requirements.servers(is_asgi=site.is_asgi)),
-            "pysyncobj": own_pin("pysyncobj"),
             "requirements": self._requirements,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
             "application": repr(f"{kind}({site.application!r})"),
@@ -170,14 +165,13 @@ class ReleaseBuilder:
         archive: Path,
         secret: str,
         replaced_secrets: Sequence[str],
-        requirements_time: str = "",
     ) -> Release:
         """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
         contents = {name: text.encode() for name, text in self.rendered.items()}
         contents["environment"] = as_shell(site.environment).encode()
         contents[own_package.WHEEL_NAME] = own_package.make_wheel()
-        ids = self._compute_ids(contents, secret, requirements_time)
+        ids = self._compute_ids(contents, secret)
         shipped = [self.root / name.removeprefix("site/") for name in self.files]
         # These differ for litefs_settings.py, which is shipped from a temporary file.
         commit = find_commit(self.root, [*shipped, *self.files.values()])
@@ -196,7 +190,7 @@ class ReleaseBuilder:
             shared=site.shared,
             replaced_secrets=replaced_secrets,
             readers=site.readers,
-            requirements_time=requirements_time,
+            has_pylock=True,
             schedule={_unit(command): command for command in site.deploy.schedule},
             has_backup="backup" in site.extras,
             has_alerts=site.has_alerts,
@@ -211,11 +205,12 @@ class ReleaseBuilder:
             # `changed_settings.as_text` makes this key. machine.sh compares this file between releases.
             "lease_ttl": site.node_settings.get('LITEFS["LEASE_TTL"]', "").encode(),
             "format": str(layout.MACHINE_FORMAT).encode(),
+            PYLOCK: self._requirements.pylock.encode(),  # it has paths of this computer, so no id includes it
         } | contents
         self._write_archive(archive, contents)
         return release
 
-    def _compute_ids(self, contents: Mapping[str, bytes], secret: str, requirements_time: str) -> _Ids:
+    def _compute_ids(self, contents: Mapping[str, bytes], secret: str) -> _Ids:
         """Return the ids. Each includes the wheel, so two versions of this package need not compute them alike."""
         # Without the salt, anyone who sees an id could test guesses of the site's secrets.
         salt = hmac.digest(secret.encode(), b"release", "sha256").hex()
@@ -227,13 +222,11 @@ class ReleaseBuilder:
             code=code,
             generated=generated,
             deploy=asdict(self.site.deploy),
-            requirements_time=requirements_time,
         )
         venv = _id_of(
             wheel=generated[own_package.WHEEL_NAME],
             install=generated["install"],
             requirements=generated["requirements.txt"],
-            requirements_time=requirements_time,
             code=code if self._requirements.uses_project_files else None,
         )
         fingerprint = _id_of(
@@ -258,6 +251,8 @@ def _mode(name: str) -> int:
     """Return the permissions of a generated file. Other users must not read the site's secrets."""
     if name == "environment":
         return 0o640
+    if name == PYLOCK:
+        return 0o600
     return 0o755 if name in _SCRIPTS else 0o644
 
 

@@ -172,7 +172,11 @@ class Project:
         if not (programs / "litefs").exists():
             (programs / "litefs").symlink_to(litefs())
         inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-        return inherited | {"SSL_CERT_FILE": str(self.machines.directory / "root.pem")} | self.variables
+        directory, wheels = self.machines.directory, self.machines.wheels
+        # The computer uses the same mirror as the machines.
+        links = " ".join(str(path) for path in (wheels, wheels / "built") if path.is_dir())
+        mirror = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": links, "UV_CACHE_DIR": str(directory / "uv")}
+        return inherited | mirror | {"SSL_CERT_FILE": str(directory / "root.pem")} | self.variables
 
     def write(self, name: str, text: str) -> None:
         (self.path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ from tests.support.machine import wait_until
 from tests.support.name_server import TOKEN
 from tests.system.deploy.machines import COMPUTER, SYSTEM, Machines, debian_mirror
 from tests.system.deploy.project import BY_NAME, DOMAIN, Project, request, visitors
-from tests.system.deploy.saved_site import FIRST, MANAGE, MODELS, node_process, page, texts, turn_on
+from tests.system.deploy.saved_site import FIRST, MANAGE, MODELS, page, texts, turn_on
 from tests.system.deploy.test_dns import start_name_server, wait_for_records
 
 SETTINGS = "litefs_settings.py"
@@ -263,11 +263,7 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     assert "3.13" in machines.run(1, MANAGE.replace("manage.py", "--version"))
     project.deploy("rollback", "--noinput", "--accept-data-loss")
 
-    venv = machines.run(1, "readlink /srv/litefs-site/current/venv")
-    process = node_process(machines, 1)
     project.deploy("--update-requirements")
-    assert machines.run(1, "readlink /srv/litefs-site/current/venv") != venv
-    assert node_process(machines, 1) != process
     assert "Installing" not in project.deploy()
 
 

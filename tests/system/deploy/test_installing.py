@@ -10,6 +10,7 @@ import pytest
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, request
 from tests.system.deploy.saved_site import page
+from tests.unit.deploy.packages import wheel
 
 pytestmark = pytest.mark.exhaustive
 FIRST = (DOMAIN, "root@10.0.0.1", "--no-copy-data")
@@ -52,6 +53,32 @@ def check_missing_firewall(project: Project, machines: Machines) -> None:
     project.write(".env.production", "NEW=1\n")  # restarts the node, as an upgrade does
     project.deploy()
     machines.run(1, "nft list tables | grep 'litefs_[0-9]'")
+
+
+def test_versions_stay_until_an_update(project: Project, machines: Machines) -> None:
+    def installed() -> list[str]:
+        return machines.run(1, "cd /srv/litefs-site/current/venv/lib/*/site-packages; ls -d addon*").split()
+
+    machines.set_hosts({DOMAIN: [1]})
+    machines.preinstall()
+    machines.boot(1)
+    wheel(machines.wheels, "addon", 1)
+    project.append("requirements.txt", "addon")
+    project.deploy(*FIRST)
+    venv = machines.run(1, "readlink /srv/litefs-site/current/venv")
+
+    wheel(machines.wheels, "addon", 2)
+    project.next_release()
+    project.deploy()
+    assert page(machines, 1)["release"] == 2
+    assert machines.run(1, "readlink /srv/litefs-site/current/venv") == venv
+
+    wheel(machines.wheels, "addon_b", 1)
+    project.append("requirements.txt", "addon-b")
+    project.deploy()
+    assert installed() == ["addon-1.dist-info", "addon_b-1.dist-info"]
+    project.deploy("--update-requirements")
+    assert installed() == ["addon-2.dist-info", "addon_b-1.dist-info"]
 
 
 def test_the_previous_release_is_installed_again(project: Project, machines: Machines) -> None:

@@ -16,6 +16,7 @@ from textwrap import dedent
 from django.core.management import call_command
 
 from tests.support.fork_server import FORKED
+from tests.unit.deploy.packages import offline_variables
 
 FIRST = ("site.test", "root@127.0.0.1", "--balancer")
 VERBOSE = "--verbosity=2"  # a dry run prints the files
@@ -84,6 +85,7 @@ class Checkout:
         self.add({"shop/settings.py": 'import os\nINSTALLED_APPS += ["litefs_django", "shop"]'})
         self.add({"shop/settings.py": 'SILENCED_SYSTEM_CHECKS = ["litefs_django.E126"]'})  # a visit takes a second
         (self.machine / "ssh").chmod(0o755)
+        self._index = offline_variables(directory / "index")
 
     def add(self, files: dict[str, str]) -> None:
         """Append to these files."""
@@ -98,7 +100,7 @@ class Checkout:
 
     def manage(self, *arguments: str, answers: str = "", **variables: str) -> Result:
         environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-        environment |= {"PATH": f"{self.machine}:{os.environ['PATH']}", **FORKED, **variables}
+        environment |= {"PATH": f"{self.machine}:{os.environ['PATH']}", **FORKED, **self._index, **variables}
         command = [sys.executable, "manage.py", *arguments]
         ended = subprocess.run(command, cwd=self.path, env=environment, input=answers, capture_output=True, text=True)
         result = Result(ended.stdout, ended.stderr)

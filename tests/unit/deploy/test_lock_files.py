@@ -8,10 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from uv import find_uv_bin
 
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.requirements import find_requirements
 from tests.unit.deploy.disk import write
+from tests.unit.deploy.packages import wheel
 from tests.unit.deploy.test_requirements import PROJECT
 
 INDEX = "https://example.com/simple"
@@ -71,25 +73,10 @@ PIPENV = {
     },
     "develop": {"pytest": {"version": "==1"}},
 }
-UV = f"""
-version = 1
-requires-python = ">=3.11"
-[[package]]
-name = "billing"
-version = "1.2"
-source.registry = "{INDEX}"
-wheels = [{{url = "{INDEX}/billing-1.2-py3-none-any.whl", hash = "{HASH}"}}]
-[[package]]
-name = "shop"
-version = "1"
-source.virtual = "."
-dependencies = [{{name = "billing"}}]
-"""
 
 
 @pytest.fixture(autouse=True)
 def uv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
     monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("UV_OFFLINE", "1")
 
@@ -106,18 +93,31 @@ def uv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_lock(tmp_path: Path, lock: str, content: str, name: str, declaration: str) -> None:
     found = find_requirements(write(tmp_path, {lock: content, name: declaration}))
     packages = [f"billing==1.2 --hash={HASH}", "fork @ git+ssh://git@example.com/fork.git@abc", "./lib"]
-    assert (found.source, found.lines[-4:]) == (lock, [f"--extra-index-url {INDEX}", *packages])
+    assert (found.source, found.lines[-1], found.locked) == (lock, f"--extra-index-url {INDEX}", packages)
     with pytest.raises(DeployError, match="out of date: it lacks billing>=2"):
         find_requirements(write(tmp_path, {name: declaration.replace("1.0", "2")}))
 
 
-def test_private_index_of_uv(tmp_path: Path) -> None:
-    """The project does not name the index. Without a hash, only the file's URL excludes a public package."""
-    write(tmp_path, {"uv.lock": UV, "pyproject.toml": PROJECT + 'dependencies = ["billing"]'})
-    words = " ".join(find_requirements(tmp_path).lines).split()
-    assert words == ["--extra-index-url", INDEX, "billing==1.2", f"--hash={HASH}"]
-    write(tmp_path, {"uv.lock": UV.replace(f', hash = "{HASH}"', "")})
-    assert find_requirements(tmp_path).lines[1] == f"billing @ {INDEX}/billing-1.2-py3-none-any.whl"
+def test_a_package_without_a_hash_is_left_to_uv(tmp_path: Path) -> None:
+    """It takes the package only from the first index that has its name, and adds the hashes."""
+    lock = POETRY.replace(f'{{hash = "{HASH}"}}', "")
+    found = find_requirements(write(tmp_path, {"poetry.lock": lock}))
+    assert (found.lines, found.has_all_hashes) == ([f"--extra-index-url {INDEX}", "billing==1.2"], False)
+
+
+def test_an_index_of_uv_and_an_extra_that_is_not_locked(tmp_path: Path) -> None:
+    wheel(tmp_path / "vendor", "billing", 1, "more; extra == 'x'", more="Provides-Extra: x\n")
+    wheel(tmp_path / "vendor", "more", 1)
+    text = PROJECT + 'dependencies = ["billing"]\n[tool.uv]\nno-index = true\nfind-links = ["vendor"]'
+    write(tmp_path, {"pyproject.toml": text})
+    subprocess.run([find_uv_bin(), "lock", f"--python={sys.executable}"], cwd=tmp_path, check=True)
+    found = find_requirements(tmp_path)
+    assert [line.split(" --hash")[0].strip() for line in (*found.lines, *found.locked)] == [
+        "--find-links ./vendor",
+        "billing==1",
+    ]
+    with pytest.raises(DeployError, match='Update it with "uv lock"'):
+        find_requirements(write(tmp_path, {"pyproject.toml": text.replace("billing", "billing[x]")}))
 
 
 def test_uv_workspace(tmp_path: Path) -> None:
@@ -126,10 +126,10 @@ def test_uv_workspace(tmp_path: Path) -> None:
     write(tmp_path, {f"all/{name}/pyproject.toml": PROJECT.replace("shop", name) for name in "abc"})
     write(tmp_path, {"pyproject.toml": f'[tool.uv]\nworkspace.members = ["all/*"]\n{sources}'})
     project = write(tmp_path / "all/shop", {"pyproject.toml": site})
-    subprocess.run(["uv", "lock", f"--python={sys.executable}"], cwd=tmp_path, check=True)
+    subprocess.run([find_uv_bin(), "lock", f"--python={sys.executable}"], cwd=tmp_path, check=True)
     found = find_requirements(project)
-    assert (found.root, found.source, found.lines) == (tmp_path, "uv.lock", ["./all/a", "./all/b"])
-    with pytest.raises(DeployError, match=r"it lacks new\. Update it with uv lock"):
+    assert (found.root, found.source, found.locked) == (tmp_path, "uv.lock", ["./all/a", "./all/b"])
+    with pytest.raises(DeployError, match='Update it with "uv lock"'):
         find_requirements(write(project, {"pyproject.toml": site.replace('"a"', '"a", "new"')}))
 
 
@@ -138,4 +138,3 @@ def test_index_with_a_second_host_for_its_files(tmp_path: Path, path: str, is_pr
     lock = PYLOCK.replace(f"{INDEX}/billing", f"https://files.example.com/{path}/billing")
     lines = find_requirements(write(tmp_path, {"pylock.toml": lock, "pyproject.toml": PROJECT})).lines
     assert (f"--extra-index-url {INDEX}" in lines) is is_private
-    assert (f"billing==1.2 --hash={HASH}" if is_private else "billing==1.2") in lines

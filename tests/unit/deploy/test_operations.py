@@ -28,7 +28,7 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
 from litefs_django.deploy.packing.rendering import render
-from litefs_django.deploy.packing.requirements import PythonOrigin, PythonReason, Requirements
+from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.rollout import deploying
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.history import History
@@ -367,20 +367,14 @@ def test_only_abandon_lost_without_a_primary_drops_members(
 
 
 @pytest.mark.parametrize(
-    ("origin", "advice"),
-    [
-        (PythonOrigin.OWN_PACKAGE, "on it."),
-        (PythonOrigin.PYPROJECT, 'on it, or write ">=3.9" there and update the lock file.'),
-        (PythonOrigin.DEPENDENCY, "on it, or require an older version."),
-    ],
+    ("python", "message"),
+    [("3.9.2", r"litefs_django needs 3\.11.* on it\.$"), ("3.11.2", r'requires 3\.12.* or write ">=3\.11" there')],
 )
-def test_the_advice_for_an_old_python(deployed: MakeCluster, origin: PythonOrigin, advice: str) -> None:
+def test_the_advice_for_an_old_python(deployed: MakeCluster, python: str, message: str) -> None:
     cluster = deployed(1)
-    cluster.machines[0].facts = Facts(python="3.9.2")
-    requirements = Requirements(Path(), "", [], (3, 12), PythonReason(origin, "it"))
-    with pytest.raises(DeployError, match=r"has Python 3\.9\.2, but it needs 3\.12") as caught:
-        preflight._check_python(cluster, requirements)
-    assert str(caught.value).endswith(advice)
+    cluster.machines[0].facts = Facts(python=python)
+    with pytest.raises(DeployError, match=message):
+        preflight._check_python(cluster, Requirements(root=Path(), python=(3, 12)))
 
 
 def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:

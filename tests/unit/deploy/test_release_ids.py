@@ -12,13 +12,13 @@ from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder, digest
-from litefs_django.deploy.packing.requirements import find_requirements
+from litefs_django.deploy.packing.resolving import Resolution
 
 DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"}, schedule={"clearsessions": "daily"})
 IDS = ("id", "venv", "fingerprint")
 
 
-def pack(project: Path, secret: str = "secret", requirements_time: str = "", **changes: Any) -> Release:
+def pack(project: Path, secret: str = "secret", line: str = "a==1", pylock: str = "", **changes: Any) -> Release:
     site = Site(
         project=project,
         deploy=DEPLOY,
@@ -35,8 +35,10 @@ def pack(project: Path, secret: str = "secret", requirements_time: str = "", **c
         media_root="",
         not_uploads=[],
     )
-    builder = ReleaseBuilder(replace(site, **changes), find_requirements(project), {"manage.py": project / "manage.py"})
-    return builder.write(project / "release.tar.gz", secret, [], requirements_time)
+    builder = ReleaseBuilder(
+        replace(site, **changes), Resolution(project, [line], (3, 13), pylock), {"manage.py": project / "manage.py"}
+    )
+    return builder.write(project / "release.tar.gz", secret, [])
 
 
 def changed(old: Release, new: Release) -> set[str]:
@@ -55,7 +57,8 @@ def test_each_id_follows_its_own_inputs(first: Release, tmp_path: Path, monkeypa
     assert changed(first, pack(tmp_path, deploy=replace(DEPLOY, dns_ttl=30))) == {"id"}
     assert changed(first, pack(tmp_path, environment={"A": "1"})) == {"id", "fingerprint"}
     assert changed(first, pack(tmp_path, secret="another")) == {"id", "fingerprint"}
-    assert changed(first, pack(tmp_path, requirements_time="now")) == set(IDS)
+    assert changed(first, pack(tmp_path, line="a==2")) == set(IDS)
+    assert changed(first, pack(tmp_path, pylock="# other inputs")) == set()
     assert "fingerprint" in changed(first, pack(tmp_path, node_settings={"A": "1"}))
     (tmp_path / "manage.py").chmod(0o755)
     executable = pack(tmp_path)

@@ -24,10 +24,10 @@ def test_requirements_txt(tmp_path: Path) -> None:
     own = "litefs-django[raft] @ file:///Users/me/checkout\n-e git+https://example.com/r#egg=litefs_django\ngo-bin==1.2"
     files = {"requirements.txt": f"-r more/base.txt  # why\n{own}\nlitefs-django-addon\n-e ./lib", ".git/HEAD": ""}
     files |= {"more/base.txt": "a==1 \\\n --hash=sha256:0\n-c limits.txt\n-r ../requirements.txt", "src/manage.py": ""}
-    write(tmp_path, files | {"src/pyproject.toml": "[tool.ruff]", "more/limits.txt": ""})
+    write(tmp_path, files | {"src/pyproject.toml": "[tool.ruff]", "more/limits.txt": "b<2"})
     found = find_requirements(tmp_path / "src")
-    assert found.lines == ["a==1  --hash=sha256:0", "-c site/more/limits.txt", "litefs-django-addon", "./lib"]
-    assert (found.root, found.uses_project_files) == (tmp_path, True)
+    assert found.lines == ["a==1  --hash=sha256:0", "litefs-django-addon", "./lib"]
+    assert (found.root, found.constraints) == (tmp_path, ["b<2"])
 
 
 def test_requirements_of_powershell(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ def test_requirements_of_powershell(tmp_path: Path) -> None:
 def test_pyproject(tmp_path: Path) -> None:
     write(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.99"\ndependencies = ["a", "litefs_django"]'})
     found = find_requirements(tmp_path)
-    assert (found.lines, found.python, found.uses_project_files) == (["a"], (3, 99), False)
+    assert (found.lines, found.python) == (["a"], (3, 99))
 
 
 def test_names_of_extras_and_groups_are_normalized(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_an_own_extra_for_one_platform(tmp_path: Path, platform: str, lines: lis
 def test_without_requirements(tmp_path: Path) -> None:
     found = find_requirements(tmp_path)
     assert found.lines == ["django~={}.{}.0".format(*django.VERSION)]
-    assert found.python == ((3, 12) if django.VERSION >= (6, 0) else (3, 11))
+    assert "Write a requirements.txt" in found.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -80,14 +80,14 @@ def test_without_requirements(tmp_path: Path) -> None:
 )
 def test_local_packages(tmp_path: Path, line: str, expected: str) -> None:
     found = read(tmp_path, line.replace("ROOT", str(tmp_path)))
-    assert (found.lines, found.uses_project_files) == ([expected], True)
+    assert found.lines == [expected]
 
 
 def test_other_lines_stay(tmp_path: Path) -> None:
     lines = ["-i https://${TOKEN}@example.com/simple", "--extra-index-url=https://example.org", "-f /opt/wheels"]
-    lines += ["-e git+ssh://git@example.com/a@1#egg=a", "b @ https://example.com/b.zip#sha256=0", "c[d] (>=1)", "${E}"]
+    lines += ["git+ssh://git@example.com/a@1#egg=a", "b @ https://example.com/b.zip#sha256=0", "c[d] (>=1)", "${E}"]
     found = read(tmp_path, "\n".join(["# built in C:\\wheels\\", *lines]))
-    assert (found.lines, found.uses_project_files) == (lines, False)
+    assert found.lines == lines
 
 
 def test_pip_freeze(tmp_path: Path) -> None:
@@ -160,37 +160,6 @@ def test_pins_beside_pyproject(tmp_path: Path, pins: str) -> None:
 def test_refusals(tmp_path: Path, name: str, text: str, fix: str) -> None:
     with pytest.raises(DeployError, match=re.escape(fix)):
         find_requirements(write(tmp_path, {name: text}))
-
-
-def test_debian_packages(tmp_path: Path) -> None:
-    assert read(tmp_path, "psycopg[binary]\npsycopg2-binary\nuwsgi; sys_platform == 'darwin'").packages == []
-    assert read(tmp_path, "uWSGI\ngit+https://example.com/a").packages == ["gcc", "git", "libc6-dev", "python3-dev"]
-    assert "libpq-dev" in read(tmp_path, "psycopg[c,pool]==3.3").packages
-
-
-@pytest.mark.parametrize(
-    ("text", "needed"),
-    [
-        ("gunicorn==21.2.0\nuvicorn==0.30.*\ndjango>5.2,<5.2.9\nobstore==0.1\npysyncobj", None),
-        ("gunicorn==20.1; python_version < '3.12'", None),
-        ("gunicorn==20.1", "gunicorn>=21.2"),
-        ("PyYAML~=5.4", "pyyaml>=6.0"),
-        ("-c limits.txt", "cryptography>=42"),
-        ("uvicorn==0.36\nuvicorn_worker==0.3", "uvicorn<0.36,>=0.23"),
-    ],
-)
-def test_conflicts(tmp_path: Path, text: str, needed: str | None) -> None:
-    conflicts = read(write(tmp_path, {"limits.txt": "cryptography<42"}), text).conflicts([], is_asgi=True)
-    assert [each.split('"')[1] for each in conflicts] == ([needed] if needed else [])
-
-
-@pytest.mark.parametrize(
-    ("text", "is_lacking"),
-    [("django", True), ("pytest-django", False), ("not-installed", False), ("./lib", False), ("huey==0.1", False)],
-)
-def test_lacking(tmp_path: Path, text: str, is_lacking: bool) -> None:
-    lacking = read(tmp_path, text).lacking(["pytest", "django", "yaml", "litefs_django", "tests", "json", "missing"])
-    assert lacking == ([f"pytest=={pytest.__version__}"] if is_lacking else [])
 
 
 @pytest.mark.parametrize("own", ["litefs-django[{}] @ git+https://example.com/r", f"-e {PACKAGE.parent}[{{}}]"])

@@ -12,7 +12,7 @@ import pytest
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.packing.release import ReleaseBuilder
-from litefs_django.deploy.packing.requirements import find_requirements
+from litefs_django.deploy.packing.resolving import Resolution
 from tests.support.machine import ROOT
 from tests.support.requirements import require_program
 from tests.unit.deploy.disk import write
@@ -38,15 +38,9 @@ def test_the_script_of_root() -> None:
     assert_no_findings(ROOT / "litefs_django/deploy/as_root/machine.sh")
 
 
-@pytest.mark.parametrize(
-    ("options", "requirement", "source"),
-    [
-        pytest.param({}, "", "requirements.txt", id="defaults"),
-        pytest.param(ALL_OPTIONS, "pysyncobj==0.3.14", "uv.lock", id="all options"),
-    ],
-)
-def test_the_scripts_of_a_release(tmp_path: Path, options: dict[str, Any], requirement: str, source: str) -> None:
-    project = write(tmp_path / "site", {"manage.py": "", "requirements.txt": requirement})
+@pytest.mark.parametrize("options", [{}, ALL_OPTIONS], ids=["defaults", "all options"])
+def test_the_scripts_of_a_release(tmp_path: Path, options: dict[str, Any]) -> None:
+    project = write(tmp_path / "site", {"manage.py": ""})
     site = Site(
         project=project,
         deploy=DEPLOY,
@@ -63,8 +57,7 @@ def test_the_scripts_of_a_release(tmp_path: Path, options: dict[str, Any], requi
         media_root="",
         not_uploads=[],
     )
-    requirements = replace(find_requirements(project), source=source)
-    rendered = ReleaseBuilder(replace(site, **options), requirements, {}).rendered
+    rendered = ReleaseBuilder(replace(site, **options), Resolution(project, [], (3, 13)), {}).rendered
     scripts = {name: text for name, text in rendered.items() if text.startswith("#!/bin/sh")}
     assert scripts.keys() == {"add-hosts", "build", "install", "run", "start"}
     release = write(tmp_path / "release", scripts)

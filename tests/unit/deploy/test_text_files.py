@@ -49,21 +49,11 @@ def test_dependencies(tmp_path: Path, name: str, end: str) -> None:
         assert find_requirements(tmp_path).lines == ["a==1", "b"], encoding
 
 
-def test_a_declared_encoding(tmp_path: Path) -> None:
-    (tmp_path / "requirements.txt").write_text("# coding: latin-1\na  # café", "latin-1")
+def test_a_comment_in_another_encoding(tmp_path: Path) -> None:
+    (tmp_path / "requirements.txt").write_text("a  # café", "latin-1")
     assert find_requirements(tmp_path).lines == ["a"]
-
-
-@pytest.mark.parametrize("name", ["pyproject.toml", "setup.cfg"])
-def test_formats_without_a_declared_encoding(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).write_text(f"# Geocoding: see the README\n{FILES[name]}", "utf-8")
-    assert find_requirements(tmp_path).lines == ["a==1", "b"]
-
-
-@pytest.mark.parametrize("data", [b"# coding: unknown\na", b"# caf\xe9\na", "# why\na".encode("utf-16-le")])
-def test_an_unknown_encoding(tmp_path: Path, data: bytes) -> None:
-    (tmp_path / "requirements.txt").write_bytes(data)
-    with pytest.raises(DeployError, match=r"requirements\.txt"):
+    (tmp_path / "requirements.txt").write_text("café", "latin-1")
+    with pytest.raises(DeployError, match=r"requirements\.txt.* is not a valid requirement"):
         find_requirements(tmp_path)
 
 
