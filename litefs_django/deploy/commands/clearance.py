@@ -32,8 +32,10 @@ class CheckedRelease:
 class Clearance:
     """The refusals and the warnings of the checks, and what these have found out for the deploy."""
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, *, is_dry_run: bool = False, updates_requirements: bool = False) -> None:
         self._deployment = deployment
+        self.is_dry_run = is_dry_run
+        self.updates_requirements = updates_requirements
         self.dns = DnsSetup(deployment.cluster, deployment.console, deployment.project)
         self.checked: CheckedRelease | None = None  # None if the release does not load, which is a refusal
         self.deployed_release: Release | None = None  # None before the first deploy

@@ -11,6 +11,7 @@ from django.utils import timezone
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.systemd import parse_next_run
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy.commands.choosing_versions import choose_versions
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.machines import firewalls, preflight
@@ -30,10 +31,12 @@ from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.release_review import ReleaseReview
 
 
-def run_prechecks(deployment: Deployment, stack: ExitStack | None, *, replaces_secrets: bool) -> Clearance:
+def run_prechecks(
+    deployment: Deployment, stack: ExitStack | None, *, replaces_secrets: bool, updates_requirements: bool
+) -> Clearance:
     """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
     cluster = deployment.cluster
-    clearance = Clearance(deployment)
+    clearance = Clearance(deployment, is_dry_run=stack is None, updates_requirements=updates_requirements)
     refusals = clearance.refusals
     requirements = None
     dropping = checking = None  # the threads that check the machines; they do not start if the connection fails
@@ -145,8 +148,9 @@ def _check_site(
     _sort_findings(deployment, clearance, review.findings)
     if review.site is None or review.description is None or requirements is None:
         return None
+    resolution = choose_versions(deployment, clearance, requirements, review.site)
     return CheckedRelease(
-        builder=ReleaseBuilder(review.site, requirements, review.files),
+        builder=ReleaseBuilder(review.site, resolution, review.files),
         loader=review.loader,
         replicated=review.description.replicated,
         secret_key=review.secret_key,

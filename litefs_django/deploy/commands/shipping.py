@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from litefs_django._litefs.config.validators import redacted
 from litefs_django.deploy.commands import dry_run, key_copy, replacing
@@ -17,6 +16,7 @@ from litefs_django.deploy.commands.prechecks import run_prechecks
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
+from litefs_django.deploy.packing.resolving import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
 from litefs_django.deploy.review.first_fix import describe
 from litefs_django.deploy.rollout import installing
@@ -32,7 +32,12 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
     """Deploy the checkout. No machine changes until all checks have passed, and the owner has agreed."""
     cluster = deployment.cluster
     with deployment.locks() as stack:
-        clearance = run_prechecks(deployment, stack, replaces_secrets=choices.replace_secrets)
+        clearance = run_prechecks(
+            deployment,
+            stack,
+            replaces_secrets=choices.replace_secrets,
+            updates_requirements=choices.update_requirements,
+        )
         checked = clearance.checked
         with clearance.refusals.collecting():
             data = _find_data(deployment, checked, choices.copy_data) if checked else None
@@ -60,7 +65,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         secrets = installing.cluster_secrets(cluster)
         if copies_key and key_copy.save_copy(deployment, secrets["SECRET_KEY"]):
             _add_key(checked.builder, secrets)
-        release = _pack(deployment, clearance, checked.builder, secrets, choices)
+        release = _pack(deployment, clearance, checked.builder, secrets)
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
             check_unlisted(deployment.console, clearance.deployed_release, release)
@@ -84,7 +89,8 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
 def plan(deployment: Deployment, choices: Choices) -> None:
     """Run the checks of a deploy without the lock, and print its plan."""
     cluster = deployment.cluster
-    clearance = run_prechecks(deployment, None, replaces_secrets=True)  # so it only warns about lost secrets
+    # A dry run only warns about lost secrets.
+    clearance = run_prechecks(deployment, None, replaces_secrets=True, updates_requirements=choices.update_requirements)
     checked = clearance.checked
     with clearance.refusals.collecting():
         data = _find_data(deployment, checked, choices.copy_data) if checked else None
@@ -111,7 +117,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     if cluster.newest is None:
         lines = _plan_first_deploy(deployment, data, choices.copy_data)
     else:
-        release = _pack(deployment, clearance, checked.builder, secrets, choices)
+        release = _pack(deployment, clearance, checked.builder, secrets)
         if clearance.deployed_release is not None:
             _plan_sharing(deployment, clearance.deployed_release, release)
         ttl = checked.builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")  # as in the release's file "lease_ttl"
@@ -172,17 +178,12 @@ def _add_key(builder: ReleaseBuilder, secrets: dict[str, str]) -> None:
     builder.site = replace(builder.site, environment=environment)
 
 
-def _pack(
-    deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str], choices: Choices
-) -> Release:
+def _pack(deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str]) -> Release:
     """Write the release to `_ARCHIVE` in the temporary directory."""
     with deployment.console.step("Packing the release"):
         replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
-        time = clearance.deployed_release.requirements_time if clearance.deployed_release else ""
-        if choices.update_requirements:
-            time = datetime.now(UTC).isoformat()
         archive = deployment.temporary / _ARCHIVE
-        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time)
+        return builder.write(archive, secrets["LITEFS_SECRET"], replaced)
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:
@@ -217,6 +218,7 @@ def _print_files(deployment: Deployment, builder: ReleaseBuilder) -> None:
     """Print the generated files of the release, and the names of its variables and other files."""
     files = {} if deployment.is_saved else {deployment.file.path.name: deployment.file.text}
     files.update(builder.rendered)
+    files["requirements.txt"] = without_passwords(files["requirements.txt"])
     files["environment (without the values)"] = "".join(f"{name}\n" for name in builder.site.environment)
     # Unsaved settings are shown above. Only they are shipped from the temporary directory.
     own = (name for name, path in builder.files.items() if deployment.is_saved or path.parent != deployment.temporary)

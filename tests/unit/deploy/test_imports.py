@@ -25,4 +25,5 @@ def test_a_task_and_a_server_import_neither_the_deploy_nor_raft() -> None:
     modules = subprocess.check_output([sys.executable, "-c", _RUN_TASK], input="{}", text=True).split()
     assert "litefs_django.deploy.on_machine.tasks" in modules
     needless = {"litefs_django.deploy.machines", "litefs_django._litefs.raft.lease_status", "django.test"}
+    needless |= {"dotenv", "uv"}  # the machines lack them
     assert needless.intersection(modules) == set()
