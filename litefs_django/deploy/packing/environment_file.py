@@ -111,6 +111,9 @@ def check_not_committed(path: Path) -> None:
 def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
     """Write a new file that only this user can read. Raise DeployError, or OSError if it exists."""
     text = "".join(as_line(name, value) for name, value in variables.items())
+    # Older versions misread a quoted value that ends with a backslash.
+    if {entry.key: entry.value for entry in parse_stream(io.StringIO(text))} != variables:
+        raise DeployError("The installed python-dotenv would misread a value. Upgrade it. Nothing was written.")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_not_committed(path)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
