@@ -116,7 +116,9 @@ def test_balancer() -> None:
     assert "Caddy is not running" in health.visit_site(cluster(CLOSED, balancer=True, caddy=b"inactive"), RELEASE)[0][0]
 
 
-def compare(monkeypatch: pytest.MonkeyPatch, site: Cluster, *addresses: str, states: list[State] | None = None):
+def compare(
+    monkeypatch: pytest.MonkeyPatch, site: Cluster, *addresses: str, states: list[State] | None = None
+) -> domains.Comparison:
     """The first domain has only the machine's record. localhost, the second, has these."""
     records = {"first.test": [site.machines[0].address], "localhost": list(addresses)}
     monkeypatch.setattr(domains, "addresses_of", records.get)

@@ -22,7 +22,7 @@ from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_advice import reinstall
 from tests.unit.deploy.model.test_interruptions import RESTORE, VANISHES, interrupted, prepare
 from tests.unit.deploy.model.test_upgrade import LAST, deployed_with
-from tests.unit.deploy.model.world import World, code_of
+from tests.unit.deploy.model.world import Disk, World, code_of
 
 JARGON = re.compile(r"(?i)\b(raft|term|voters?|votes?|lease|leader|txid|position|NODE\b(?!-))")
 
@@ -207,8 +207,12 @@ def test_only_litefs_hangs(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> Non
             found["nodes"][1] = {"name": name, "answers": False}
             found["problems"] = [asdict(Rule.NODE_DOWN.problem("http://web2/info did not answer.", name))]
 
+    def recover(world: World, disk: Disk) -> None:
+        hanging.clear()
+        restart(world, disk)
+
     report(monkeypatch, hang)
-    monkeypatch.setattr(World, "restart", lambda world, disk: (hanging.clear(), restart(world, disk)))
+    monkeypatch.setattr(World, "restart", recover)
     assert "lost for good" not in owner.run(World(3), "status")[1]
     assert follow_advice(owner, World(3)) == ["restart web2"]
 
