@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
 from collections import defaultdict
@@ -30,7 +29,7 @@ class Unshared:
         """Return the problem and its fix, which may be a line for the settings `file`."""
         fix = "Make the site write these files to a separate directory with a plain name."
         if self.is_own:
-            line = adding_line("SHARED_DIRECTORIES", [self.directory])
+            line = f'LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend(["{self.directory}"])'
             fix = "\n      ".join([f"To share the files, add to {file}:", *first_lines, line])
         return (
             f"The site has written files in {self.directory!r} that the other nodes lack, such as {self.example!r}.\n"
@@ -41,11 +40,6 @@ class Unshared:
 def below_static(entries: Iterable[str]) -> list[str]:
     """Return those entries of SHARED_DIRECTORIES that are below STATIC_ROOT, relative to that."""
     return [os.path.relpath(entry, STATIC) for entry in entries if Path(entry).is_relative_to(STATIC)]
-
-
-def adding_line(key: str, names: Iterable[str]) -> str:
-    """Return a line for a settings file that adds the names to the list LITEFS_DEPLOY[key]."""
-    return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({json.dumps(sorted(set(names)), ensure_ascii=False)})'
 
 
 def find_in_release(release: Path) -> list[Unshared]:
