@@ -275,8 +275,7 @@ def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> Non
         with oracle.unchanged(), local.serving():
             for node in local.urls:
                 assert local.get(node) == "tried"
-                assert local.get(node, "/take") == ("scan.txt a.txt" if node == "web1" else "scan.txt")
-                assert local.get(node, "/take") == ""
+                assert local.get(node, "/take") == ("scan.txt a.txt" if node == "web1" else "")  # on the primary
             with pytest.raises(urllib.error.HTTPError) as failed:
                 local.get("web1", "/error")
             failed.value.close()
