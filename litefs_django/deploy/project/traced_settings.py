@@ -20,6 +20,9 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.libraries import explaining_failure
 from litefs_django.deploy.isolation.rules import Isolation
 
+# node_settings.py reads these. They are never the reason why settings fail.
+_OF_THE_MACHINES = ("LITEFS_DEPLOYED", "LITEFS_OUTDATED")
+
 
 def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
     return {name: as_plain(value) for name, value in namespace.items() if name.isupper()}
@@ -46,7 +49,7 @@ def _trace(text: str, filename: str, base: str, without_debug: list[str]) -> dic
     get_variable = type(os.environ).__getitem__
 
     def on_variable(environ: Any, name: str) -> str:
-        if isinstance(name, str):
+        if isinstance(name, str) and name not in _OF_THE_MACHINES:
             variables.append(name)
         return get_variable(environ, name)
 

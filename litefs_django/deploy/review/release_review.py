@@ -76,7 +76,7 @@ class ReleaseReview:
                 debug=comparing.result(),
                 description=self.description,
             )
-            found = [*release_checks.run(release), *(self.description.findings if self.description else ())]
+            found = [*release_checks.run(release), *(release.description.findings if release.description else ())]
             self.findings = causes_first(it for it in found if not (project.silences(it.code) and it.can_be_silenced))
         if self.description is None:  # the reason may be in the settings file
             refusals.needs_settings_file = True

@@ -69,3 +69,11 @@ def test_before_the_first_deploy(checkout: Checkout) -> None:
     assert re.findall(r"\(litefs_django\.(\w+)\)", printed) == ["W005", "W114"]
     assert not (checkout.path / "litefs_settings.py").exists()
     assert not (checkout.machine / "calls").exists()
+
+
+@pytest.mark.exhaustive
+def test_a_release_that_does_not_load(checkout: Checkout) -> None:
+    checkout.add({"shop/settings.py": '(BASE_DIR.parent / "beside.txt").read_text()', "../beside.txt": ""})
+    printed = checkout.manage("shell", "--verbosity=0", f"--command={AS_LITEFS_LOCAL}").stdout
+    assert "Error: The site cannot be loaded with the machines' settings" in printed
+    assert "more variables" not in printed

@@ -190,7 +190,7 @@ def test_an_index_outside_of_the_project(tmp_path: Path) -> None:
 def test_the_listed_directories_do_not_overlap(tmp_path: Path) -> None:
     data = tmp_path / "data"
     values = {"DATA_DIR": data, "LOG_DIR": data / "logs", "EXPORTS": data / "exports", "OLD": data / "exports/old"}
-    site = Site(tmp_path, **values, LOGGING={"handlers": {"file": {"filename": data / "site.log"}}})
+    site = Site(tmp_path, "abc", **values, LOGGING={"handlers": {"file": {"filename": data / "site.log"}}})
     site.follow(find_fixes(site.project, {}))
     deploy = site.project.deploy
     assert (deploy.shared_directories, sorted(deploy.directories)) == (["data/exports"], ["data/logs", "logs"])
