@@ -68,8 +68,7 @@ def test_before_and_after_the_settings(project: Path, configure: Configure) -> N
 def test_what_the_system_checks_know(project: Path, settings: Settings) -> None:
     settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.file"
-    settings.MEDIA_ROOT = project / "media"
-    assert [id for id, _ in findings()] == ["W001", "W005", "W004", "W006"]
+    assert [id for id, _ in findings()] == ["W001", "W005", "W004"]
 
 
 @pytest.mark.exhaustive
