@@ -287,7 +287,7 @@ def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> Non
     assert "- ARCHIVE: the nodes read the real files" in above_urls
     assert "password" not in above_urls
     codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
-    assert codes == {"E119", "W107"}  # the others need a release that loads, and this one lacks beside.txt
+    assert codes == {"E114", "E119", "W107"}  # the others need a release that loads; this one lacks beside.txt
 
 
 @pytest.mark.exhaustive
