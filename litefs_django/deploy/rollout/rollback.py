@@ -271,6 +271,9 @@ def find_way_back(task: Callable[..., Any], sources: Sequence[str], known: Seque
             "`litefs_deploy restore`"
         )
     if obstacles:
-        raise DeployError(f"A rollback to release {target} is not possible: {'; '.join(dict.fromkeys(obstacles))}.")
+        raise DeployError(
+            f"A rollback to release {target} is not possible: {'; '.join(dict.fromkeys(obstacles))}.\n"
+            "`litefs_deploy restore` lists the copies from before the migrations."
+        )
     kept = {name for way in ways for name in way.kept} - set(longest.names)
     return replace(longest, kept=sorted(kept)) if kept else longest
