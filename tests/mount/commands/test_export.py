@@ -355,9 +355,12 @@ def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: 
     assert names_in(out / "shared") == ["file"]
 
 
+# The settings of these nodes do not list their peers.
 KEEP = """
 import pathlib
+from litefs_django._litefs.peers import peers
 from litefs_django.deploy.on_machine import keeping
+peers.Peers.client = lambda self, name: peers.LiteFSClient({url!r}, 30)
 keeping.layout.COPIES = pathlib.Path({directory!r})
 keeping.layout.SPARE_SPACE = 0
 print(keeping.keep_daily())
@@ -371,7 +374,7 @@ def test_a_kept_copy_has_all_databases_with_tables(filled: Cluster, out: Path, i
     make_file(filled.primary.database("default"), "added")
     with closing(sqlite3.connect(filled.primary.database("emptied"))) as emptied:
         emptied.executescript("CREATE TABLE t (a); DROP TABLE t")
-    name = run_python(filled.nodes[index], KEEP.format(directory=str(out))).strip()
+    name = run_python(filled.nodes[index], KEEP.format(directory=str(out), url=filled.primary.litefs_url)).strip()
     found = {path.name: names_in(path) for path in (out / name).glob("[!.]*")}
     assert found == {DATABASE: ["a", "b"], DIRECTORIES_DATABASE.name: ["file"], "default": ["added"]}
 
@@ -380,5 +383,28 @@ def test_a_kept_copy_has_all_databases_with_tables(filled: Cluster, out: Path, i
 def test_a_replica_without_its_primary_keeps_no_copy(filled: Cluster, out: Path) -> None:
     filled.primary.kill()
     with pytest.raises(AssertionError, match="DeployError"):
-        run_python(filled.replica, KEEP.format(directory=str(out)))
+        run_python(filled.replica, KEEP.format(directory=str(out), url=filled.primary.litefs_url))
     assert files(out) == [".lock"]
+
+
+WRITE_DURING_THE_COPY = """
+import contextlib, sqlite3
+from litefs_django.management.commands import litefs_export
+
+def copy_and_write(*arguments, copy_pages=litefs_export._copy_pages):
+    begin = copy_pages(*arguments)
+    with contextlib.closing(sqlite3.connect({primary!r}, isolation_level=None)) as primary:
+        primary.execute("INSERT INTO t (name) VALUES ('late')")
+    return begin
+
+litefs_export._copy_pages = copy_and_write
+"""
+
+
+@pytest.mark.slow
+def test_a_replica_keeps_the_last_write_of_the_primary(filled: Cluster, out: Path) -> None:
+    code = WRITE_DURING_THE_COPY.format(primary=str(filled.primary.database())) + KEEP.format(
+        directory=str(out), url=filled.primary.litefs_url
+    )
+    name = run_python(filled.replica, code).strip()
+    assert names_in(out / name / DATABASE) == ["a", "b", "late"]
