@@ -110,7 +110,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         on_machines("test_containers.py", "test_wagtail.py"),
     ],
     "machines: shared files and tasks": [
-        on_machines("test_files.py", "test_first_lines.py", "test_tasks.py"),
+        on_machines("test_files.py", "test_first_lines.py", "test_tasks.py", "test_copies.py"),
     ],
     "bursts and crowds": [
         Tests("tests", list(BURSTS)),
