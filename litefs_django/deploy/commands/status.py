@@ -47,7 +47,9 @@ def show_status(cluster: Cluster, console: Console) -> int:
     origins = run_in_thread(partial(_read_origins, cluster, machines))
     copies = run_in_thread(partial(_describe_kept_copies, machines))
     release = machines[0].read_release(machines[0].facts.current)
-    visit = run_in_thread(partial(health.visit_site, cluster, release))
+    # These have a problem already, and a page or a shared directory would wait for their mount.
+    hanging = [machine for machine in machines if machine.facts.service == "active" and machine not in cluster.running]
+    visit = run_in_thread(partial(health.visit_site, cluster, release, hanging=hanging))
     daily = run_in_thread(partial(describe_newest_daily, cluster)) if release.has_backup is False else None
     _show_machines(cluster, console, release, origins.result())
     if daily is not None:

@@ -128,7 +128,8 @@ class Cluster:
     def give_up(self, machine: Machine, reason: Unreachable) -> None:
         """Count a machine as absent from now on."""
         self.absent[machine] = reason
-        self.machines.remove(machine)
+        with suppress(ValueError):  # the threads of `status` may each notice it
+            self.machines.remove(machine)
 
     def restrict_to(self, deploy: DeploySettings) -> None:
         """Continue with only the machines of these settings."""

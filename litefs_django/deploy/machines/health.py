@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import chain
 from typing import Any, NamedTuple
@@ -36,9 +36,17 @@ def is_caddy_running(machine: Machine) -> bool:
     return machine.call("systemctl", "is-active", "caddy", may_fail=True).strip() in (b"active", b"reloading")
 
 
-def visit_site(cluster: Cluster, release: Release, patience: float = 0.0, *, has_new_records: bool = False) -> Report:
-    """Visit each machine and check DNS. A page that is down is requested again for `patience` seconds."""
-    visits = cluster.each(lambda machine: _visit_machine(cluster, machine, release, patience), cluster.data_nodes)
+def visit_site(
+    cluster: Cluster,
+    release: Release,
+    patience: float = 0.0,
+    *,
+    has_new_records: bool = False,
+    hanging: Collection[Machine] = (),
+) -> Report:
+    """Visit each machine that is not `hanging`, and check DNS. A page that is down gets `patience` seconds."""
+    machines = [machine for machine in cluster.data_nodes if machine not in hanging]
+    visits = cluster.each(lambda machine: _visit_machine(cluster, machine, release, patience), machines)
     places = {machine.name: found for machine, found in visits.items()}
     states = dns_status.read_states(cluster) if cluster.deploy.dns else []
     if cluster.deploy.balancer:
@@ -56,7 +64,7 @@ def visit_site(cluster: Cluster, release: Release, patience: float = 0.0, *, has
         places[f"DNS at {cluster.deploy.dns}"] = dns_status.check_records(cluster, states)
     problems = _merge({name: found.flaws.values() for name, found in places.items()})
     warnings = _merge({name: found.warnings for name, found in places.items()})
-    unshared = _check_unshared(cluster)  # now, because the visits may have made the site write
+    unshared = _check_unshared(cluster, machines)  # now, because the visits may have made the site write
     return Report([*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings], records.wrong)
 
 
@@ -84,14 +92,14 @@ def _visit(side: PublicSide, release: Release, patience: float, *, may_be_closed
     return found
 
 
-def _check_unshared(cluster: Cluster) -> Findings:
+def _check_unshared(cluster: Cluster, machines: Sequence[Machine]) -> Findings:
     """Find the files that the site has written below STATIC_ROOT.
 
     A static file that only some machines have is a flaw: the others answer its URL with a 404.
     """
     found = Findings()
     if len(cluster.deploy.data_nodes) > 1:
-        answers = cluster.each(lambda machine: machine.ask("unshared_files"), cluster.data_nodes, may_die=True)
+        answers = cluster.each(lambda machine: machine.ask("unshared_files"), machines, may_die=True)
         lists = [json.loads(text) for text in answers.values() if text]
         for unshared in read_unshared(lists):
             text = unshared.describe(layout.SETTINGS_FILE)

@@ -22,6 +22,11 @@ class FoundCopy(NamedTuple):
     copy: KeptCopy
     machines: list[Machine]  # those that have it
 
+    def __str__(self) -> str:
+        copy = self.copy
+        content = "with shared files" if DIRECTORIES_DATABASE.name in copy.files else "without shared files"
+        return f"{format_moment(copy.second)}, {filesizeformat(copy.size)}, {content}, on {names(self.machines)}"
+
 
 def find_copies(cluster: Cluster) -> dict[str, FoundCopy]:
     """Return the copies by their names, the oldest first."""
@@ -38,10 +43,7 @@ def describe_copies(cluster: Cluster) -> str:
     found = find_copies(cluster)
     width = max(map(len, found), default=0)
     lines = ["The machines keep these copies:" if found else "The machines keep no copies."]
-    for name, (copy, machines) in found.items():
-        content = "with shared files" if DIRECTORIES_DATABASE.name in copy.files else "without shared files"
-        details = f"{filesizeformat(copy.size)}, {content}, on {names(machines)}"
-        lines.append(f"  {name:{width}}  {format_moment(copy.second)}, {details}")
+    lines += [f"  {name:{width}}  {entry}" for name, entry in found.items()]
     if absent := [machine for machine in cluster.absent if not machine.is_witness]:
         lines.append(f"Warning: the copies on {names(absent)} are unreachable.")
     return "\n".join(lines)
@@ -49,10 +51,7 @@ def describe_copies(cluster: Cluster) -> str:
 
 def describe_newest_daily(cluster: Cluster) -> str:
     daily = [found for found in find_copies(cluster).values() if found.copy.kind == DAILY]
-    if not daily:
-        return "No machine has a daily copy yet."
-    copy, machines = daily[-1]
-    return f"The newest daily copy is from {format_moment(copy.second)}, on {names(machines)}."
+    return f"The newest daily copy is from {daily[-1]}." if daily else "No machine has a daily copy yet."
 
 
 def require_copy(cluster: Cluster, name: str) -> FoundCopy:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import platform
-import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from ipaddress import ip_address
 
 from django.template.defaultfilters import filesizeformat
 
@@ -16,9 +14,10 @@ from litefs_django._litefs.install.build import ARCHITECTURES
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.domains import BEHIND_NAT
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.machines.public_side import addresses_of_machines
+from litefs_django.deploy.machines.public_side import addresses_of, addresses_of_machines
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.packing.resolving import Target
 
@@ -36,7 +35,7 @@ def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callabl
     if requirements is not None:
         checks.append(partial(_check_python, cluster, requirements))
     if cluster.newest is not None or not cluster.absent:
-        checks.append(partial(_check_domains, cluster, warn))
+        checks.append(partial(_check_domains, cluster))
     # `_check_system` refuses a new machine with too little memory. A site that runs on one must be able to ship a fix.
     for machine in cluster.machines:
         if machine.facts.node and (problem := _describe_small_memory(machine)):
@@ -284,38 +283,26 @@ def _check_python(cluster: Cluster, requirements: Requirements) -> None:
             )
 
 
-def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
-    """Check that the domains point to no foreign address, where certificates and visitors would fail.
-
-    A domain needs no record for each machine.
-    """
+def _check_domains(cluster: Cluster) -> None:
+    """Refuse a domain whose certificates would fail. The end of a deploy compares all records (domains.py)."""
     if cluster.deploy.balancer or cluster.deploy.dns:
         return
     own = addresses_of_machines(cluster.data_nodes)
     records = ", ".join(sorted({machine.address for machine in cluster.data_nodes}))
     for domain in cluster.deploy.domains:
-        found = _resolve(domain, records)
-        others = sorted(address for address in found if ip_address(address) not in map(ip_address, own))
-        if not others:
-            continue
-        problem = f"{domain} points to {', '.join(others)}, where no machine of the site answers."
-        if cluster.newest is None or len(others) == len(found):
+        found = addresses_of(domain)
+        if not found:
             raise DeployError(
-                f"{problem} Its DNS records must be {records}. If this is a load balancer in front of the machines, "
-                'use --balancer, or later LITEFS_DEPLOY["BALANCER"]. If it is the public address of a machine behind '
-                "NAT, use that address for ssh."
+                f"Cannot resolve {domain}. Add a DNS record for each of {records}. To let the machines do that, add "
+                '--dns PROVIDER to the first deploy, or set LITEFS_DEPLOY["DNS"].'
             )
-        warn(f"{problem} Visitors wait for that address until you remove its DNS record.")
-
-
-def _resolve(domain: str, records: str) -> set[str]:
-    try:
-        return {str(address[0]) for *_, address in socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)}
-    except OSError as error:
-        raise DeployError(
-            f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}. To let the "
-            'machines do that, add --dns PROVIDER to the first deploy, or set LITEFS_DEPLOY["DNS"].'
-        ) from error
+        others = [address for address in found if address not in own]
+        if others and (cluster.newest is None or others == found):
+            raise DeployError(
+                f"{domain} points to {', '.join(others)}, where no machine of the site answers. Its DNS records must "
+                f"be {records}. If this is a load balancer in front of the machines, use --balancer, or later "
+                f'LITEFS_DEPLOY["BALANCER"]. {BEHIND_NAT}'
+            )
 
 
 def require_space(cluster: Cluster, size: int, subject: str, machines: Sequence[Machine] | None = None) -> None:
@@ -326,5 +313,6 @@ def require_space(cluster: Cluster, size: int, subject: str, machines: Sequence[
     if lacking:
         raise DeployError(
             f"{subject} {filesizeformat(needed)} of free disk space, but {' and '.join(lacking)}. The "
-            "database is unchanged. Free space or enlarge the disk, and run the command again."
+            f"database is unchanged. Free space, such as that of old copies in {layout.COPIES}, or enlarge the disk. "
+            "Then run the command again."
         )

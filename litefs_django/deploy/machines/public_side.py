@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.authority import has_own_authority
@@ -42,6 +43,20 @@ def has_route(address: str) -> bool:
 
 def addresses_of_machines(machines: Sequence[Machine]) -> set[str]:
     return {address for machine in machines for address in (machine.address, *machine.facts.addresses)}
+
+
+def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
+    """Return a machine's address for each version of IP. Private ones count only if it has no public one."""
+    known = [ip_address(text.partition("%")[0]) for text in (ssh_address, *interfaces)]
+    usable = [address for address in known if address.is_global]
+    if not usable:
+        # A private IPv4 address may belong to a bridge or a tunnel, so trust only the one that ssh uses.
+        usable = [known[0], *(address for address in known if address.version == 6)]
+    by_version: dict[int, str] = {}
+    for address in usable:
+        if not address.is_link_local:
+            by_version.setdefault(address.version, str(address))
+    return sorted(by_version.values())
 
 
 def public_address(machine: Machine, domain: str) -> str:

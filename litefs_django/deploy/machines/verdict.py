@@ -50,6 +50,8 @@ def _find_shortcomings(cluster: Cluster, release: Release) -> Iterator[str]:
         )
     for command in release.missing_workers:
         yield f'No worker runs the site\'s tasks. Add "{command}" to LITEFS_DEPLOY["WORKERS"], and deploy.'
+    if any(machine.facts.is_too_old for machine in cluster.machines):
+        return  # `upgrade-os` would refuse, and the status advises a deploy
     if stale := [machine for machine in cluster.machines if machine.facts.needs_reboot]:
         yield f"Security updates wait for a reboot of {names(stale)}. Run `litefs_deploy upgrade-os`."
     if failed := [machine for machine in cluster.machines if machine.facts.has_failed_update]:

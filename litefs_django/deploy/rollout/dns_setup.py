@@ -16,6 +16,7 @@ from litefs_django.deploy.errors import DeployError, ProviderError, UnsuitablePr
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.preflight import known_addresses
+from litefs_django.deploy.machines.public_side import public_addresses
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.environment_file import dns_options
 from litefs_django.deploy.packing.release import Release
@@ -23,20 +24,6 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.records.files import VARIABLE_PREFIX, Config
 from litefs_django.deploy.records.plan import Record, Verdict, type_of
 from litefs_django.deploy.records.request import Job, Listing, request
-
-
-def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
-    """Return a machine's address for each version of IP. Private ones count only if it has no public one."""
-    known = [ip_address(text.partition("%")[0]) for text in (ssh_address, *interfaces)]
-    usable = [address for address in known if address.is_global]
-    if not usable:
-        # A private IPv4 address may belong to a bridge or a tunnel, so trust only the one that ssh uses.
-        usable = [known[0], *(address for address in known if address.version == 6)]
-    by_version: dict[int, str] = {}
-    for address in usable:
-        if not address.is_link_local:
-            by_version.setdefault(address.version, str(address))
-    return sorted(by_version.values())
 
 
 class DnsSetup:

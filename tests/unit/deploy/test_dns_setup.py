@@ -21,6 +21,7 @@ from litefs_django.deploy.errors import DeployError, ProviderError
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
+from litefs_django.deploy.machines.public_side import public_addresses
 from litefs_django.deploy.packing.environment_file import dns_options, readable_variables
 from litefs_django.deploy.records.files import Config, State
 from litefs_django.deploy.records.plan import Record
@@ -47,7 +48,7 @@ SETTINGS = {"DOMAINS": ["a.test"], "MACHINES": {"web1": "root@a.test"}}
     ],
 )
 def test_public_addresses(ssh: str, interfaces: str, expected: str) -> None:
-    assert dns_setup.public_addresses(ssh, interfaces.split()) == expected.split()
+    assert public_addresses(ssh, interfaces.split()) == expected.split()
 
 
 @pytest.mark.parametrize(

@@ -109,6 +109,12 @@ def test_ssh_uses_a_private_address() -> None:
     assert health.visit_site(private, RELEASE) == ([], [], [])
 
 
+def test_a_machine_that_hangs_is_not_visited() -> None:
+    site = cluster(CLOSED)
+    site.machines[0].facts = Facts(addresses=[CLOSED])
+    assert "firewall" not in str(health.visit_site(site, RELEASE, hanging=site.machines).problems)
+
+
 def test_balancer() -> None:
     problems, (warning,), _ = health.visit_site(cluster(CLOSED, balancer=True), RELEASE)
     assert not problems
@@ -128,33 +134,31 @@ def compare(
 @pytest.mark.parametrize(("address", "kind"), [(CLOSED, "A"), ("::1", "AAAA")])
 def test_a_record_of_no_machine(monkeypatch: pytest.MonkeyPatch, address: str, kind: str) -> None:
     (wrong,) = compare(monkeypatch, cluster(), "127.0.0.1", address).wrong
-    assert wrong == f"localhost also points to {address}, where the site does not answer. Remove that {kind} record."
+    assert f"localhost also points to {address}, where no machine of the site answers. Remove that {kind} " in wrong
 
 
-def test_an_unknown_address_that_serves_is_only_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = compare(monkeypatch, cluster(CLOSED), CLOSED, "127.0.0.1")
-    assert not found.wrong
-    assert "127.0.0.1. That answers" in found.warnings[0]
+def test_a_former_server_with_a_valid_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    (wrong,) = compare(monkeypatch, cluster(CLOSED), CLOSED, "127.0.0.1").wrong
+    assert "points to 127.0.0.1" in wrong
 
 
 def test_the_records_of_a_dead_machine_are_not_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    site, dead = cluster(), Mock(resolved_address=CLOSED, is_witness=False)
-    dead.name = "web2"
+    site, dead = cluster(), Mock(is_witness=False)
     site.absent = {dead: Unreachable()}
     found = compare(monkeypatch, site, "127.0.0.1", CLOSED, "::1")
     assert not found.wrong
-    assert "points to web2" in found.warnings[0]
+    assert len(found.warnings) == 2
 
 
 def test_machines_without_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
     site = cluster()
-    for name, addresses in {"web2": ["10.0.0.2", "1.2.3.2", "2a01::2"], "web3": ["10.0.0.3", "2a01::3"]}.items():
+    for name, addresses in {"web2": ["10.0.0.2", "1.2.3.2", "2a01::2"], "web3": ["1.2.3.3", "2a01::3"]}.items():
         site.machines.append(Mock(address=addresses[0], facts=Facts(addresses=addresses), is_witness=False))
         site.machines[-1].name = name
     warnings = compare(monkeypatch, site, "127.0.0.1", "1.2.3.2", "2a01::3").warnings
     assert [warning.partition(". Without")[0] for warning in warnings] == [
-        "first.test has no A record for 1.2.3.2 (web2), 10.0.0.3 (web3)",
-        "localhost has no A record for 10.0.0.3 (web3)",
+        "first.test has no A record for 1.2.3.2 (web2), 1.2.3.3 (web3)",
+        "localhost has no A record for 1.2.3.3 (web3)",
         "localhost has no AAAA record for 2a01::2 (web2)",
     ]
 

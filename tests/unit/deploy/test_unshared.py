@@ -40,7 +40,7 @@ def test_a_static_file_that_a_machine_lacks_is_a_flaw(digests: list[str | None],
     lists = [[asdict(Unshared("STATIC_ROOT/CACHE", "a.css", each, is_own=True))] if each else [] for each in digests]
     cluster = Mock(deploy=Mock(data_nodes=lists))
     cluster.each.return_value = dict(enumerate(map(json.dumps, lists)))
-    found = health._check_unshared(cluster)
+    found = health._check_unshared(cluster, [])
     assert (len(found.flaws), len(found.warnings)) == ((1, 0) if is_flaw else (0, 1))
 
 

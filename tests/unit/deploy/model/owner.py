@@ -91,7 +91,7 @@ class Owner:
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: health.Report([], []))
         monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
         monkeypatch.setattr(preflight, "check_firewalls", lambda cluster: None)
-        monkeypatch.setattr(preflight, "_check_domains", lambda cluster, warn: None)
+        monkeypatch.setattr(preflight, "_check_domains", lambda cluster: None)
         monkeypatch.setattr(Console, "step", lambda *arguments: nullcontext())
         monkeypatch.setattr(Console, "_write", lambda _, text: self._lines.append(text))
         monkeypatch.setattr(Machine, "resolve", lambda machine: machine.destination)

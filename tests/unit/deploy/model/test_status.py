@@ -10,19 +10,21 @@ from concurrent import futures
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands import status
+from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, DAILY
 from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.machine import Machine
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_advice import reinstall
 from tests.unit.deploy.model.test_interruptions import RESTORE, VANISHES, interrupted, prepare
 from tests.unit.deploy.model.test_upgrade import LAST, deployed_with
-from tests.unit.deploy.model.world import Disk, World, code_of
+from tests.unit.deploy.model.world import Disk, World, code_of, kept_copy
 
 JARGON = re.compile(r"(?i)\b(raft|term|voters?|votes?|lease|leader|txid|position|NODE\b(?!-))")
 
@@ -98,6 +100,26 @@ def test_what_a_site_lacks_is_named_each_time(owner: Owner, monkeypatch: pytest.
     assert code == 0
     assert [text in output for text in ("no backup", "no alerts", '"python manage.py run_huey"')] == [True] * 3
     assert output.endswith("\nHealthy, except for the tasks that no worker runs.")
+
+
+def test_the_newest_daily_copy(owner: Owner, monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
+    settings.TIME_ZONE = "UTC"
+    with_manifest(monkeypatch, has_backup=False)
+    world = World(3)
+    world.disks["web1"].copies.add(kept_copy(BEFORE_MIGRATION, 3).as_json())
+    assert "No machine has a daily copy yet." in owner.run(world, "status")[1]
+    for name, second in {"web2": 2, "web3": 1}.items():
+        world.disks[name].copies.add(kept_copy(DAILY, second).as_json())
+    line = "The newest daily copy is from 1970-01-01 00:00:02 UTC, 1\xa0byte, without shared files, on web2."
+    assert line in owner.run(world, "status")[1]
+
+
+def test_no_reboot_is_advised_to_a_site_that_is_too_old(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = World.facts
+    monkeypatch.setattr(World, "facts", lambda world, name: f"{read(world, name)}\nneeds_reboot=yes")
+    world = deployed_with(LAST)
+    assert "upgrade-os" not in owner.run(world, "status")[1]
+    assert "upgrade-os" in owner.run(world, "N")[1]
 
 
 @pytest.mark.parametrize(
@@ -213,7 +235,9 @@ def test_only_litefs_hangs(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> Non
 
     report(monkeypatch, hang)
     monkeypatch.setattr(World, "restart", recover)
+    monkeypatch.setattr(health, "visit_site", visit := Mock(return_value=health.Report([], [])))
     assert "lost for good" not in owner.run(World(3), "status")[1]
+    assert [machine.name for machine in visit.call_args.kwargs["hanging"]] == ["web2"]
     assert follow_advice(owner, World(3)) == ["restart web2"]
 
 
