@@ -104,13 +104,15 @@ class CopyStore:
         return copy
 
     def prune(self) -> None:
-        """Delete the oldest copies while there are too many, they exceed the budget, or the node needs the space."""
+        """Delete the oldest copies while there are too many, they exceed the budget, or a restore lacks the space."""
+        # The node wants twice the size of its databases. A restore or a migration needs as much again.
+        reserve = wanted_space(layout.STATE / "litefs")
         budget = _BUDGET * shutil.disk_usage(self._path).total
         for copy in self._expendable():
             copies = self.read_all()
             counts = Counter(other.kind for other in copies)
             size = sum(other.size for other in copies)
-            if counts[copy.kind] > _MAX_COPIES or size > budget or self._spare_space() < 0:
+            if counts[copy.kind] > _MAX_COPIES or size > budget or self._spare_space() < reserve:
                 self._delete(copy)
 
     def extract(self, copy: KeptCopy, directory: Path) -> None:

@@ -98,8 +98,8 @@ def _export(store: CopyStore, sizes: Mapping[str, int]) -> tuple[int, dict[str, 
     store.make_room(sum(sizes.values()))
     store.incomplete.mkdir(mode=0o700)
     mount_path = conf.read().mount_path
-    moments = []
-    txids = {}
+    moments: list[float] = []
+    txids: dict[str, int] = {}
 
     def record(moment: float | None, positions: Mapping[str, Position]) -> None:
         moments.append(caught_up_at if moment is None else moment)

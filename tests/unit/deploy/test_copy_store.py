@@ -75,14 +75,20 @@ def test_the_node_keeps_its_space_and_the_newest_copy(disk: SimpleNamespace) -> 
         add(3, 101)
     assert seconds() == [0, 1, 2]
     add(3, 50)
-    assert seconds() == [1, 2, 3]
-    disk.other = 850
+    assert seconds() == [3]
+    disk.other = 950
     with pytest.raises(DeployError):
         add(4, 50)
-    assert seconds() == [1, 2, 3]
     with CopyStore().locked():
         CopyStore().prune()
     assert seconds() == [3]
+
+
+def test_old_copies_leave_the_space_for_a_restore(disk: SimpleNamespace) -> None:
+    disk.other = 700
+    for second in range(3):
+        add(second, 50)
+    assert seconds() == [1, 2]
 
 
 def test_an_unfinished_restore_keeps_its_source() -> None:
