@@ -34,7 +34,7 @@ def describe(node: Node, second: int) -> str:
             return read_result(process.communicate(json.dumps(arguments))[0])
 
     intent = Intent(target="a", undo_second=second, databases=[DATABASE])
-    return undo.describe_undo(Mock(ask_task=run_task), intent, [])
+    return undo.describe_undo(Mock(each=Mock(return_value={})), Mock(ask_task=run_task), intent, [])
 
 
 @pytest.mark.slow
