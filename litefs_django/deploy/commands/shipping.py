@@ -98,6 +98,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         _print_files(deployment, checked.builder)
     clearance.report()
     if clearance.refusals:
+        _print_additions(deployment, copies_key=False)
         if not deployment.is_saved and clearance.refusals.needs_settings_file:
             deployment.console.note(
                 "A dry run writes no file. Run the command without --dry-run to get the generated settings as "

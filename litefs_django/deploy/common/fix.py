@@ -13,6 +13,7 @@ class Fix:
 
     shared_directories: Sequence[str] = ()
     directories: Sequence[str] = ()
+    include: Sequence[str] = ()
     workers: Sequence[str] = ()
     schedule: Mapping[str, str] = field(default_factory=dict)
     settings: Sequence[str] = ()  # lines of Python for the end of the machines' settings
@@ -24,6 +25,7 @@ class Fix:
         return cls(
             shared_directories=sorted({name for fix in every for name in fix.shared_directories}),
             directories=sorted({name for fix in every for name in fix.directories}),
+            include=sorted({name for fix in every for name in fix.include}),
             workers=list(dict.fromkeys(command for fix in every for command in fix.workers)),
             schedule={command: when for fix in every for command, when in fix.schedule.items()},
             settings=list(dict.fromkeys(line for fix in every for line in fix.settings)),
@@ -35,6 +37,7 @@ class Fix:
         lists = {
             "SHARED_DIRECTORIES": self.shared_directories,
             "DIRECTORIES": self.directories,
+            "INCLUDE": self.include,
             "WORKERS": self.workers,
         }
         lines = [*self.settings, *(adding(key, entries) for key, entries in lists.items() if entries)]

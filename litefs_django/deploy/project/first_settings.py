@@ -101,6 +101,7 @@ class Draft:
             "schedule": _as_python(whole.schedule),
             "directories": _as_code(whole.directories),
             "shared_directories": _as_code(whole.shared_directories),
+            "include": _as_code(whole.include),
             "lines": whole.settings,
             "mail_admins": MAIL_ADMINS,
         }

@@ -62,7 +62,7 @@ def _review(file: SettingsFile, temporary: Path, refusals: Refusals, result: Che
     is_first = not file.text
     if is_first:
         unseen = OutputWrapper(StringIO())
-        console = Console(unseen, unseen, is_interactive=False, verbosity=0)
+        console = Console(unseen, unseen, is_interactive=True, verbosity=0)  # a dry run asks nothing
         file, deploy, loaded, fix = generate_settings(file, _THREE_MACHINES, checkout, console, is_dry_run=True)
         result.first_lines = describe(fix)
     else:

@@ -67,14 +67,17 @@ def check_left_out(release: CopiedRelease) -> Iterator[Finding]:
     if outside := [entry for entry in include if not project.path(entry).is_relative_to(project.root)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: the release lacks {listing(outside)}, which is not in {project.root}.'
         yield Finding("E102", message, f"Link to it from there, and name the link in {project.file}.")
-    needed = dict(chain(_needed_assets(project), _needed_code(project), _needed_by_settings(project)))
+    needed = dict(chain(needed_assets(project), _needed_code(project), _needed_by_settings(project)))
     if needed:
         message = f"The site seems to need files that the release leaves out: {listing(map(project.name, needed))}."
         hint = f"Remove them from .gitignore, or add to {project.file}:"
         yield Finding("E111", message, hint, [including(project, needed.values())])
 
 
-def _needed_assets(project: Project) -> Iterator[_Needed]:
+def needed_assets(project: Project) -> Iterator[_Needed]:
+    """Yield the static files, templates and translations that the release leaves out. A build usually makes them."""
+    for directory in project.locale_directories:
+        yield from ((path, directory / "**/*.mo") for path in project.files.left_out(directory) if path.suffix == ".mo")
     for directory in (*project.static_directories, *project.template_directories):
         found = list(project.files.left_out(directory))
         for path in found:
@@ -91,8 +94,6 @@ def _needed_assets(project: Project) -> Iterator[_Needed]:
 
 
 def _needed_code(project: Project) -> Iterator[_Needed]:
-    for directory in project.locale_directories:
-        yield from ((path, directory / "**/*.mo") for path in project.files.left_out(directory) if path.suffix == ".mo")
     for path in chain.from_iterable(map(project.files.left_out, project.app_directories)):
         if path.suffix == ".py" and "settings" not in project.name(path) and str(path) not in project.loaded.files:
             yield path, path.parent if path.parent.name == "migrations" else path

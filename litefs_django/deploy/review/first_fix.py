@@ -23,6 +23,8 @@ from litefs_django.deploy.project.first_settings import MAIL_ADMINS, FirstArgume
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile
+from litefs_django.deploy.review.file_checks import needed_assets
+from litefs_django.deploy.review.findings import listing
 from litefs_django.deploy.review.fixes import find_fixes
 
 
@@ -42,23 +44,40 @@ def generate_settings(
     draft = draft_settings(file, first, checkout, console, is_dry_run=is_dry_run)
     file = replace(file, text=draft.render(Fix()))
     deploy, loaded = file.load(checkout)
-    fix = _find_fix(file, deploy, loaded)
+    fix = _find_fix(file, deploy, loaded, console, is_dry_run=is_dry_run)
     if fix.lines:
         file = replace(file, text=draft.render(fix))
         deploy, loaded = file.load(checkout)
     return Generated(file, deploy, loaded, fix)
 
 
-def _find_fix(file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings) -> Fix:
-    """Return what the generated settings lack, wherever there is one right answer."""
+def _find_fix(
+    file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings, console: Console, *, is_dry_run: bool
+) -> Fix:
+    """Return what the generated settings lack, wherever there is one right answer, or the owner gives it."""
     fixes = []
     with suppress(DeployError):  # the checks report it, together with the other problems
         project = Project.of_deployment(file, find_requirements(file.project).root, deploy, loaded)
         fixes.append(first_fix(project))
+        fixes.append(_offer_assets(project, Fix.combine(fixes), console, is_dry_run=is_dry_run))
     # An explicit False in the site's own settings stays.
     if loaded.values.get("ADMINS") and "MAIL_ADMINS" not in (loaded.base.get("LITEFS", {}).get("ALERTS") or {}):
         fixes.append(Fix(settings=[MAIL_ADMINS]))
     return Fix.combine(fixes)
+
+
+def _offer_assets(project: Project, fix: Fix, console: Console, *, is_dry_run: bool) -> Fix:
+    """Return the fix that ships the assets that git ignores. Static files are public, so --noinput does not agree."""
+    written = [*map(project.path, (*fix.shared_directories, *fix.directories))]
+    needed = {path: entry for path, entry in needed_assets(project) if not any(map(path.is_relative_to, written))}
+    if not needed or project.silences("E111") or not console.is_interactive:
+        return Fix()
+    found = f"The site seems to need files that git ignores: {listing(map(project.name, needed))}."
+    if is_dry_run:
+        console.note(f"{found} The dry run assumes that you deploy them.")
+    elif not console.agrees(f"{found}\nEveryone can read static files. Include these files in each release"):
+        return Fix()
+    return Fix(include=[*map(project.name, needed.values())])
 
 
 def first_fix(project: Project) -> Fix:
@@ -72,6 +91,7 @@ def describe(fix: Fix) -> str:
     keys = {
         "SHARED_DIRECTORIES": fix.shared_directories,
         "DIRECTORIES": fix.directories,
+        "INCLUDE": fix.include,
         "WORKERS": fix.workers,
         "SCHEDULE": fix.schedule,
     }

@@ -28,7 +28,7 @@ from litefs_django.deploy.review.written_checks import as_lost_queue, huey_class
 _COMPARED = ("DATABASES", "STORAGES", "LITEFS", "WAGTAILDOCS_SERVE_METHOD", *node_settings.HTTPS)
 # The places, as `_differences` spells them, whose values node_settings.py replaces in each deployment.
 _ALWAYS = re.compile(r'DATABASES.*\["NAME"\]|STORAGES\["default"\]\["BACKEND"\]|LITEFS\["ENABLED"\]')
-_LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|")
+_LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|\*|")
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _MAY_KEEP_OLD_VALUE = re.compile("FALLBACKS|DIRS?$")  # like SECRET_KEY_FALLBACKS and STATICFILES_DIRS
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')

@@ -86,6 +86,30 @@ def test_the_owner_sees_the_lines_first(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST).has_begun  # with the file, which the owner may have changed
 
 
+BUILT = {".gitignore": "dist/\n*.mo", "shop/static/dist/main.js": "", "shop/locale/de/LC_MESSAGES/django.mo": ""}
+
+
+@pytest.mark.slow
+def test_the_first_deploy_offers_built_files(checkout: Checkout) -> None:
+    checkout.add(BUILT | {"shop/static/site.css": ""})
+    result = checkout.deploy(*FIRST, answers="y\ny\n")
+    assert result.has_begun, result.refusal
+    written = (checkout.path / "litefs_settings.py").read_text()
+    assert '"INCLUDE": ["shop/locale/**/*.mo", "shop/static/dist"]' in written
+
+
+@pytest.mark.exhaustive
+def test_built_files_are_not_published_without_an_answer(checkout: Checkout) -> None:
+    checkout.add(BUILT | {"shop/settings.py": 'EXPORTS = BASE_DIR / "exports"'})
+    assert '"INCLUDE": ["shop/locale' in checkout.deploy(*FIRST, "--dry-run").stdout
+    result = checkout.deploy(*FIRST, "--dry-run", "--noinput")
+    assert result.errors == {"E111"}
+    assert '"SHARED_DIRECTORIES": ["exports"]' in result.stdout
+    assert checkout.deploy(*FIRST, "--noinput").errors == {"E111"}
+    (checkout.path / "litefs_settings.py").unlink()
+    assert checkout.deploy(*FIRST, answers="n\n").errors == {"E111"}
+
+
 @pytest.mark.exhaustive
 def test_a_site_keeps_an_engine_that_extends_ours(checkout: Checkout) -> None:
     backend = "from litefs_django.db.backends.sqlite3.base import DatabaseWrapper"

@@ -12,7 +12,7 @@ from litefs_django.deploy.node_settings import ENGINE, SHARED_STORAGE, configure
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 OWN = """
-    ALLOWED_HOSTS = ["site.test", "www.site.test", ".customers.site.test", "localhost"]
+    ALLOWED_HOSTS = ["site.test", "www.site.test", ".customers.site.test", "localhost", "*"]
     SECURE_SSL_REDIRECT = False
     LITEFS = {"ENABLED": False, "WRITES": ["/confirm/*"], "MOUNT_PATH": "/mnt", "METRICS": {"TOKEN": "hunter2" * 6}}
 """
