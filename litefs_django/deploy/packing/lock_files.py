@@ -6,6 +6,7 @@ pip cannot tie a package to an index, so only the hashes keep a public package f
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -56,7 +57,8 @@ def _workspace_paths(workspace: Path, key: str) -> list[Path]:
 
 def read_uv(lock: Path, project: Pyproject) -> list[str]:
     """Return the lines for a uv.lock. uv checks that it is up to date, and selects the packages for production."""
-    command = [find_uv_bin(), "export", "--locked", "--no-default-groups", "--no-emit-project", "--no-editable"]
+    uv = os.environ.get("UV") or find_uv_bin()  # "uv run" names itself, and the project may require that version
+    command = [uv, "export", "--locked", "--no-default-groups", "--no-emit-project", "--no-editable"]
     command += ["--color=never", f"--python={sys.executable}"]
     command += [f"--extra={name}" for name in project.extras] + [f"--group={name}" for name in project.groups]
     if project.path.parent != lock.parent:
@@ -129,11 +131,21 @@ def read_pylock(lock: Path, project: Pyproject) -> list[str]:
     packages = content["packages"]
     groups = [*content.get("default-groups", ()), *PRODUCTION]
     lines = _check_current(lock, project.get("project.dependencies"), packages, "the tool that wrote it")
-    lines += _private_indexes(packages)
+    indexes = list(_private_indexes(packages))
+    lines += indexes
     for package in packages:
+        if not indexes and _is_for_one_platform(package):  # uv adds the hashes of the machines' files
+            package.update(wheels=[], sdist=None)
         if package.get("directory", {}).get("path") != ".":  # the site itself is shipped as files
             lines += pylock_line(package, groups=groups)
     return lines
+
+
+def _is_for_one_platform(package: _Table) -> bool:
+    """Return True if the lock file has only the compiled wheels for one computer, as after "pip lock"."""
+    urls = " ".join(file.get("url", "") for file in package.get("wheels", ()))
+    has_both_processors = all(re.search(rf"linux\w*_{name}", urls) for name in ("aarch64", "x86_64"))
+    return ".whl" in urls and "-any.whl" not in urls and not has_both_processors
 
 
 def pylock_line(package: _Table, hashes: Collection[str] = (), groups: Collection[str] = ()) -> Iterator[str]:

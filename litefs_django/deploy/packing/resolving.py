@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from packaging.utils import canonicalize_name
 from packaging.version import Version
 from uv import find_uv_bin
 
@@ -114,6 +115,16 @@ class Resolution:
             packages.add("git")
         return sorted(packages)
 
+    def replaced_among(self, pylock: str) -> list[str]:
+        """Return NAME==VERSION for each package of that file of which these lines install only other versions."""
+        pins = list(filter(None, map(parse, self.lines)))
+        replaced = []
+        for package in tomllib.loads(pylock)["packages"]:
+            same = [pin for pin in pins if pin.name == canonicalize_name(package["name"])]
+            if same and not any(pin.specifier.contains(package["version"], prereleases=True) for pin in same):
+                replaced.append(f"{package['name']}=={package['version']}")
+        return replaced
+
 
 def _uses_project_files(lines: Sequence[str]) -> bool:
     return any(line.startswith((".", "--find-links .")) for line in lines)
@@ -128,7 +139,7 @@ class Resolver:
         self._requirements = requirements
         self._copy = copy
         self._python = min(target.python for target in targets)
-        self._kinds = sorted({(*target.python.release[:2], target.architecture) for target in targets})
+        self._kinds = sorted({(target.python.major, target.python.minor, target.architecture) for target in targets})
         self._output = copy.with_name("pylock.toml")
         named = re.findall(r"\$\{(\w+)\}", "\n".join([*requirements.lines, *requirements.constraints]))
         # A package's build gets none of the site's other secrets.
@@ -178,33 +189,29 @@ class Resolver:
         lines.append(f"exclude-dependencies = {json.dumps(LEFT_OUT)}")
         for name, dependencies in _KNOWN_DEPENDENCIES.items():
             lines += ["[[tool.uv.dependency-metadata]]", f'name = "{name}"', f"requires-dist = {dependencies}"]
+        # These call a method that uvicorn 0.36 has removed, and do not declare that limit.
+        for version in ("0.2.0", "0.3.0"):
+            lines += ["[[tool.uv.dependency-metadata]]", 'name = "uvicorn-worker"', f'version = "{version}"']
+            lines.append('requires-dist = ["gunicorn", "uvicorn<0.36"]')
         self._copy.with_name("pyproject.toml").write_text("\n".join(lines))
 
     def _compile_tested(self, deployed: str) -> str:
         """Return uv's result with tested versions of the server, except where the site needs later ones."""
-        limits = list(SERVER_LIMITS)
-        try:
-            pylock = self._compile(limits, deployed)
-        except _Conflict:
-            limits = []
-            pylock = self._compile(limits, deployed)
-            for limit in SERVER_LIMITS:
-                try:
-                    pylock = self._compile([*limits, limit], deployed)
-                except _Conflict:
-                    continue
+        with suppress(_Conflict):
+            return self._compile(SERVER_LIMITS, deployed)
+        limits: list[str] = []
+        pylock = self._compile(limits, deployed)
+        for limit in SERVER_LIMITS:
+            with suppress(_Conflict):
+                pylock = self._compile([*limits, limit], deployed)
                 limits.append(limit)
-        # uvicorn-worker before 0.4 calls a method that uvicorn 0.36 has removed, and does not declare that limit.
-        for package in tomllib.loads(pylock)["packages"]:
-            if package["name"] == "uvicorn-worker" and Version(package.get("version", "0.4")) < Version("0.4"):
-                return self._compile([*limits, "uvicorn<0.36"], deployed)
         return pylock
 
     def _compile(self, limits: Sequence[str], deployed: str) -> str:
         directory = self._copy.parent
         constraints = directory / "constraints.txt"
         constraints.write_text("\n".join([*self._requirements.constraints, *limits]), "utf-8")
-        self._output.write_text(deployed or 'lock-version = "1.0"\ncreated-by = "uv"\npackages = []', "utf-8")
+        self._output.write_text(deployed or as_pylock([]), "utf-8")
         command = [find_uv_bin(), "pip", "compile", "-", f"--project={directory}", "--no-emit-package=litefs-deploy"]
         command += [f"--constraints={constraints}", f"--output-file={self._output}", "--quiet", "--color=never"]
         command += ["--universal", "--fork-strategy=fewest", f"--python-version={self._python}", "--no-header"]
@@ -232,8 +239,8 @@ class Resolver:
         return self._output.read_text("utf-8")
 
     def _uv_variables(self, lines: Sequence[str]) -> dict[str, str]:
-        """Return the variables for those of pip's options that uv ignores in a file."""
-        variables = {}
+        """Return uv's variables, mostly for those of pip's options that it ignores in a file."""
+        variables = {"UV_NO_WRAP": "1"}  # a line break in a URL would keep its password from being hidden
         if hosts := re.findall(r"^--trusted-host[=\s]+(\S+)", "\n".join(lines), re.MULTILINE):
             variables["UV_INSECURE_HOST"] = " ".join(hosts)
         if "--pre" in lines:
@@ -277,12 +284,24 @@ class Resolver:
         def hide(url: re.Match[str]) -> str:
             return values.sub(lambda found: f"${{{names[(found.lastindex or 0) - 1]}}}", url[0])
 
-        return re.sub(r"(?<=://)\S+", hide, text) if names else text
+        return re.sub(r"https?://\S+|(?<=://)\S+", hide, text) if names else text
 
 
 def without_passwords(text: str) -> str:
     """Mask the user and the password in each HTTP URL, unless a variable holds them."""
-    return re.sub(r"(https?://)[^\s/$]+@", r"\1****@", text)
+    return re.sub(r"(https?://)(?![^\s/]*\$\{\w+\}@)[^\s/]+@", r"\1****@", text)
+
+
+def as_pylock(installed: Sequence[Mapping[str, Any]]) -> str:
+    """Return a pylock.toml from which uv takes the versions and commits of these packages of "pip inspect"."""
+    lines = ['lock-version = "1.0"', 'created-by = "pip"', "" if installed else "packages = []"]
+    for package in installed:
+        values = {key: package["metadata"][key] for key in ("name", "version")}
+        if vcs := package.get("direct_url", {}).get("vcs_info"):
+            values |= {"vcs.type": vcs["vcs"], "vcs.url": package["direct_url"]["url"]}
+            values |= {"vcs.commit-id": vcs["commit_id"], "vcs.requested-revision": vcs.get("requested_revision")}
+        lines += ["[[packages]]", *(f"{key} = {json.dumps(value)}" for key, value in values.items() if value)]
+    return "\n".join(lines)
 
 
 def _with_options(lines: Sequence[str], variables: Mapping[str, str]) -> list[str]:

@@ -41,6 +41,7 @@ case $(tail -n 2 <<< "$script") in
     release_file*environment) cat environment ;;
     release_file*) echo '{"id": "a", "venv": "", "fingerprint": "", "nodes": ["web1"], "packages": [], "workers": [],
         "domain": "site.test", "check_path": "/"}' ;;
+    run*inspect*) echo '{"installed": []}' ;;
     explain_times*) eval "$(sed -n '/^content()/,/^}/p; /^explain_times()/,/^}/p; /^explain_times /p' <<< "$script")" ;;
     locked*) echo The deploy would begin here. >&2; exit 1 ;;
 esac

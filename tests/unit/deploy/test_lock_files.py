@@ -120,6 +120,13 @@ def test_an_index_of_uv_and_an_extra_that_is_not_locked(tmp_path: Path) -> None:
         find_requirements(write(tmp_path, {"pyproject.toml": text.replace("billing", "billing[x]")}))
 
 
+def test_the_uv_that_runs_the_command_exports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path, {"pyproject.toml": PROJECT, "uv.lock": "package = []", "uv": "#!/bin/sh\necho a==1"})
+    (tmp_path / "uv").chmod(0o755)
+    monkeypatch.setenv("UV", str(tmp_path / "uv"))
+    assert find_requirements(tmp_path).lines == ["a==1"]
+
+
 def test_uv_workspace(tmp_path: Path) -> None:
     sources = "".join(f"sources.{name}.workspace = true\n" for name in "abc")
     site = PROJECT + 'dependencies = ["a"]\n[dependency-groups]\nprod = ["b"]\ndev = ["c"]'

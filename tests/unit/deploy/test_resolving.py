@@ -6,6 +6,7 @@ import base64
 import hashlib
 import shutil
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -13,14 +14,24 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from packaging.version import Version
 
+from litefs_django.deploy.commands.choosing_versions import _read_deployed
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.pip_format import hashes_in, package_name, parse
 from litefs_django.deploy.packing.requirements import find_requirements
-from litefs_django.deploy.packing.resolving import SERVER_LIMITS, Resolution, Resolver, Target, Unresolved
+from litefs_django.deploy.packing.resolving import (
+    SERVER_LIMITS,
+    Resolution,
+    Resolver,
+    Target,
+    Unresolved,
+    as_pylock,
+    without_passwords,
+)
 from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 from tests.unit.deploy.disk import write
@@ -114,6 +125,22 @@ def test_versions_stay_until_an_update(site: Site) -> None:
     assert site.resolve("a\nb")["a"] == "a==1"
     assert site.resolve("a\nb", updates=True)["a"] == "a==2"
     assert site.resolve("a<2")["a"] == "a==1"
+
+
+@pytest.mark.slow
+def test_a_release_without_a_pylock_keeps_its_installed_versions(site: Site) -> None:
+    wheel(site.index, "pytest", metadata.version("pytest"))
+    wheel(site.index, "pytest", 99)
+    machine = Mock()
+    machine.call = lambda *words, **options: subprocess.check_output([sys.executable, *words[3:]])
+    site.result = Resolution(site.path, [], pylock=_read_deployed(machine, Mock(has_pylock=False)))
+    assert site.resolve("pytest")["pytest"] == f"pytest=={metadata.version('pytest')}"
+    deployed = as_pylock([{"metadata": {"name": name, "version": "1"}} for name in ("PyTest", "unused")])
+    assert site.result.replaced_among(deployed) == ["PyTest==1"]
+    assert site.result.replaced_among(site.result.pylock) == []
+    machine.call = Mock(return_value=b"")
+    with pytest.raises(Unresolved, match="add --update-requirements"):
+        _read_deployed(machine, Mock(has_pylock=False))
 
 
 def test_mixed_systems_get_the_same_versions(site: Site) -> None:
@@ -264,6 +291,16 @@ def test_a_lock_that_lacks_the_packages_of_an_extra(site: Site, lock: str) -> No
     assert len(found) == len(site.result.lines)
 
 
+def test_a_pylock_for_another_platform(site: Site) -> None:
+    own = wheel(site.index, "a", 1, tag="cp313-cp313-macosx_11_0_arm64")
+    needed = wheel(site.index, "a", 1, tag="cp313-cp313-manylinux2014_x86_64")
+    wheel(site.index, "a", 2)
+    lock = 'lock-version = "1.0"\n[[packages]]\nname = "a"\nversion = "1"\n'
+    lock += f'wheels = [{{url = "https://example.com/{own.name}", hashes.sha256 = "{digest(own)[7:]}"}}]'
+    assert site.resolve({"pylock.toml": lock})["a"] == "a==1"
+    assert digest(needed) in site.hashes("a")
+
+
 def test_no_index_replaces_a_locked_directory(site: Site) -> None:
     wheel(site.index, "lib", 2)
     lock = 'lock-version = "1.0"\n[[packages]]\nname = "lib"\ndirectory.path = "my lib"'
@@ -296,6 +333,19 @@ def test_a_private_index(site: Site, host: str, option: str, variables: dict[str
     assert "hunter" not in "".join(site.result.lines)
 
 
+def test_a_variable_with_a_whole_url(site: Site, host: str) -> None:
+    file = wheel(site.path.with_name("public"), "a", 1)
+    site.environment = {"URL": f"http://{host}/public/{file.name}?token=hunter2"}
+    assert site.resolve("a @ ${URL}")["a"] == "a @ ${URL}"
+
+
+def test_passwords_are_masked() -> None:
+    assert (
+        without_passwords("https://me:a$b@a.test https://me:${B}@b.test")
+        == "https://****@a.test https://me:${B}@b.test"
+    )
+
+
 def test_a_private_repository(site: Site, host: str) -> None:
     def commit() -> str:
         script = "git init -qb main; git add .; git -c user.name=a -c user.email=a@b commit -qm a --allow-empty"
@@ -311,6 +361,11 @@ def test_a_private_repository(site: Site, host: str) -> None:
     assert site.result.packages == ["git"]
     second = commit()
     assert site.resolve(f"theme @ {url}@main\na")["theme"] == f"theme @ {url}@{first}"
+    vcs = {"vcs": "git", "commit_id": first, "requested_revision": "main"}
+    origin = {"url": f"http://{host}/theme/.git", "vcs_info": vcs}
+    installed = {"metadata": {"name": "theme", "version": "1"}, "direct_url": origin}
+    site.result = Resolution(site.path, [], pylock=as_pylock([installed]))
+    assert site.resolve(f"theme @ {url}@main")["theme"] == f"theme @ {url}@{first}"
     assert site.resolve(f"theme @ {url}@main", updates=True)["theme"] == f"theme @ {url}@{second}"
     with pytest.raises(DeployError, match="uv cannot resolve") as raised:
         site.resolve(f"git+http://${{TOKEN}}@{host}/missing")

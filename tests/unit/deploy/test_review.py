@@ -138,7 +138,7 @@ def test_alerts_by_mail(checkout: Checkout) -> None:
 def test_alert_urls_stay_secret(checkout: Checkout) -> None:
     checkout.add({".env.production": "LITEFS_ALERT_URLS='json://a.test/hunter2 , json://b.test/hunter2'"})
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE)
-    assert "[alerts]" in result.file("install"), result.refusal
+    assert "apprise==" in result.file("requirements.txt"), result.refusal
     assert "W114" not in result.warnings
     assert "hunter2" not in result.stdout + result.stderr
 
