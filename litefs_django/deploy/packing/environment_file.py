@@ -11,15 +11,17 @@ import io
 import os
 import re
 import shlex
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
-
-from dotenv.parser import Binding, parse_stream
+from typing import TYPE_CHECKING
 
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.git import is_ignored
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
+
+if TYPE_CHECKING:
+    from dotenv.parser import Binding
 
 _RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE", "PATH")
 
@@ -42,11 +44,21 @@ def _all_variables(path: Path) -> dict[str, str]:
 
 
 def _entries(path: Path) -> list[Binding]:
-    """Return the entries that are no comments. dotenv_values() would only log an invalid one."""
     try:
-        text = path.read_text("utf-8-sig") if exists(path) else ""
+        return _parse(path.read_text("utf-8-sig") if exists(path) else "")
     except (OSError, UnicodeError) as error:
         raise DeployError(f"{path} cannot be read as UTF-8 text: {getattr(error, 'strerror', 'invalid')}.") from None
+
+
+def _parse(text: str) -> list[Binding]:
+    """Return the entries that are no comments. dotenv_values() would only log an invalid one."""
+    try:
+        from dotenv.parser import parse_stream
+    except ImportError:
+        raise DeployError(
+            "litefs_deploy needs python-dotenv. Install it. If you have django-dotenv, which has the same module, "
+            "uninstall that first, and replace dotenv.read_dotenv() by dotenv.load_dotenv()."
+        ) from None
     return [entry for entry in parse_stream(io.StringIO(text)) if entry.key or entry.error]
 
 
@@ -96,12 +108,7 @@ def _find_mistake(entry: Binding, variables: Mapping[str, str], deployed: Mappin
 
 def check_not_committed(path: Path) -> None:
     """Raise DeployError if the file is in a git repository that does not ignore it."""
-    try:
-        ended = subprocess.run(["git", "check-ignore", "--", path.name], cwd=path.parent, capture_output=True)
-    except FileNotFoundError:
-        # git is not installed.
-        return
-    if ended.returncode == 1:  # outside of a repository, it is 128
+    if is_ignored(path) is False:
         raise DeployError(
             f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
             f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
@@ -112,7 +119,7 @@ def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
     """Write a new file that only this user can read. Raise DeployError, or OSError if it exists."""
     text = "".join(as_line(name, value) for name, value in variables.items())
     # Older versions misread a quoted value that ends with a backslash.
-    if {entry.key: entry.value for entry in parse_stream(io.StringIO(text))} != variables:
+    if {entry.key: entry.value for entry in _parse(text)} != variables:
         raise DeployError("The installed python-dotenv would misread a value. Upgrade it. Nothing was written.")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_not_committed(path)

@@ -51,7 +51,7 @@ def list_ignored_and_tracked(directory: Path) -> tuple[set[Path], set[Path]]:
         return set(), set()
     try:
         # A repository such as the home directory may ignore the whole project.
-        if is_in_repository and (exists(directory / ".git") or not _is_ignored(directory)):
+        if is_in_repository and (exists(directory / ".git") or not is_ignored(directory)):
             return _paths(directory, *_LIST_IGNORED), _paths(directory, "ls-files", "-z")
         # git reads .gitignore files only for a repository, so it gets an empty one.
         with tempfile.TemporaryDirectory() as empty:
@@ -62,13 +62,15 @@ def list_ignored_and_tracked(directory: Path) -> tuple[set[Path], set[Path]]:
         raise DeployError(f"git cannot list the files that {directory} ignores:\n{reason}") from error
 
 
-def _is_ignored(directory: Path) -> bool:
+def is_ignored(path: Path) -> bool | None:
+    """Return True if git ignores the path; None without git or a repository."""
+    directory, name = (path, ".") if os.path.isdir(path) else (path.parent, path.name)
     try:
-        _git(directory, "check-ignore", ".")
+        _git(directory, "check-ignore", "--", name)
     except subprocess.CalledProcessError as error:
-        if error.returncode != 1:  # 1 means "not ignored" (git-check-ignore(1))
-            raise
-        return False
+        return False if error.returncode == 1 else None  # git-check-ignore(1)
+    except FileNotFoundError:
+        return None
     return True
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -132,3 +133,9 @@ def test_environment_file_must_be_ignored(tmp_path: Path) -> None:
     subprocess.run(["git", "add", "--force", "secrets"], cwd=tmp_path, check=True)
     with pytest.raises(DeployError, match="git rm --cached"):
         check_not_committed(tmp_path / "secrets")
+
+
+def test_the_module_of_django_dotenv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "dotenv.parser", None)
+    with pytest.raises(DeployError, match="If you have django-dotenv"):
+        check_environment_file(tmp_path / "env", {})
