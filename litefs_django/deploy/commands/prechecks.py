@@ -14,6 +14,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands.choosing_versions import choose_versions
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
+from litefs_django.deploy.commands.key_copy import check_own_key
 from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
@@ -172,6 +173,7 @@ def _read_environment(deployment: Deployment, clearance: Clearance) -> Mapping[s
         check_not_committed(path)
     with clearance.refusals.collecting():
         check_environment_file(path, old)
+        check_own_key(deployment)
     return readable_variables(path)
 
 

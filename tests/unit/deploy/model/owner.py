@@ -85,7 +85,7 @@ class Owner:
         monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
         monkeypatch.setattr(shipping, "run_prechecks", lambda site, stack, **_: self._check(site, stack, self._code))
-        monkeypatch.setattr(shipping.key_copy, "needs_copy", lambda *arguments, **options: False)
+        monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", lambda *arguments, **options: False)
         for module in (cluster, status):
             monkeypatch.setattr(module, "wait", lambda futures, **options: None)
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: health.Report([], []))

@@ -98,7 +98,7 @@ def test_a_dry_run_checks_the_data_of_a_first_deploy(monkeypatch: pytest.MonkeyP
     clearance = Mock(refusals=Refusals(), without_unwritten_file=str)
     monkeypatch.setattr(shipping, "run_prechecks", Mock(return_value=clearance))
     monkeypatch.setattr(replacing, "check_deploy", Mock())
-    monkeypatch.setattr(shipping.key_copy, "needs_copy", Mock(return_value=False))
+    monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", Mock(return_value=False))
     deployment = Mock(project=tmp_path, fix=Fix(), cluster=Mock(newest=None, machines=[]))
     deployment.console = Mock(verbosity=1, is_interactive=False)
     monkeypatch.setattr(dry_run, "print_plan", lambda cluster, console, lines: console.note("\n".join(lines)))
