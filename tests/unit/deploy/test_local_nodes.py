@@ -156,6 +156,7 @@ def test_the_descendants_include_a_program_that_a_thread_has_started() -> None:
 def test_the_nodes_stop_although_the_last_report_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fakes stand for a new file on one node, and for a closed pipe as the launcher's output."""
     monkeypatch.setattr(running.WrittenFiles, "report", lambda self: "Warning")
+    monkeypatch.setattr(running, "ignore_signals", Mock())  # the programs of all later tests would inherit that
     node = Node("web1", 8001, ["sh", "-c", "exec sleep 60"], [], {})
     cluster = running.RunningCluster(Mock(), {"web1": node}, Mock(), Mock(note=Mock(side_effect=BrokenPipeError)))
     node.start()
