@@ -142,7 +142,7 @@ PARTS: dict[str, list[Tests | Program]] = {
         Tests("package", ["tests/system/package"]),
     ],
     "machines: operations, refusals and replacements": [
-        on_machines("test_operations.py", "test_refusals.py", REPLACEMENTS),
+        on_machines("test_operations.py", "test_refusals.py", "test_status.py", REPLACEMENTS),
     ],
     "machines: DNS records and the web server": [
         on_machines("test_dns.py", "test_web_server.py", "test_updates.py"),
