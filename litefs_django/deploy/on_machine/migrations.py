@@ -6,10 +6,11 @@ migrations applied if all are additions. Otherwise it unapplies all of them (una
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
-from django.db import connections, router
+from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.migrations import Migration, operations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
@@ -25,6 +26,7 @@ from litefs_django.deploy.on_machine.leftovers import Leftovers
 _UPLOADS_MIGRATION = "litefs_files.0001_initial"
 
 _DELETIONS = (operations.RemoveField, operations.DeleteModel)
+_DELETING_SQL = re.compile(r"(?i)(DROP\s+TABLE|DELETE\s+FROM|ALTER\s+TABLE\s+\S+\s+DROP)\b")
 # The operations that are additions with any arguments.
 _ADDITIONS = (
     operations.AddIndex,
@@ -227,10 +229,19 @@ def obstacles(migrations: Iterable[Migration], known: Collection[str] = ()) -> l
 
 
 def deletes_data(migration: Migration, applied: Collection[tuple[str, str]]) -> bool:
-    """Return True if the migration drops a table or a column. A new app, without `applied` migrations, has no data."""
+    """Return True if the migration drops a table, a column or rows. An app without `applied` ones has no data."""
     if all(app != migration.app_label for app, _ in applied):
         return False
-    return any(isinstance(operation, _DELETIONS) for operation in database_operations(migration.operations))
+    return any(map(_is_deletion, database_operations(migration.operations)))
+
+
+def _is_deletion(operation: Operation) -> bool:
+    if not isinstance(operation, operations.RunSQL):
+        return isinstance(operation, _DELETIONS)
+    entries = operation.sql if isinstance(operation.sql, list | tuple) else [operation.sql]
+    scripts = [entry[0] if isinstance(entry, list | tuple) else entry for entry in entries]  # without the parameters
+    split = connections[DEFAULT_DB_ALIAS].ops.prepare_sql_script
+    return any(_DELETING_SQL.match(statement) for script in scripts for statement in split(str(script)))
 
 
 def are_additions(migrations: Iterable[Migration]) -> bool:

@@ -66,7 +66,7 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
     rehearsal = from_json(Rehearsal, found)
     report_rehearsal(cluster, console, release, rehearsal)
     if rehearsal.deletes_data:
-        console.confirm_loss(f"Warning: {'; '.join(rehearsal.obstacles)}.\nApply these migrations")
+        console.confirm_loss("Apply these migrations, which delete data")
     if rehearsal.names or has_uploads:
         try:
             name = primary.task_on_copies(

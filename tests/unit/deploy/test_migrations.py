@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from django.db import migrations, models
 from django.db.migrations.operations.base import Operation
@@ -52,7 +54,21 @@ def test_only_an_app_with_tables_loses_data() -> None:
     removal = migration(migrations.RemoveField("a", "b"))
     assert deletes_data(removal, [("shop", "0001")])
     assert not deletes_data(removal, [("auth", "0001")])
-    assert not deletes_data(migration(migrations.RunSQL("a")), [("shop", "0001")])
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_loss"),
+    [
+        ("drop table a", True),
+        ('-- unused\nALTER TABLE "a" DROP COLUMN "b";', True),
+        (["CREATE TABLE b (c)", ("DELETE FROM a WHERE b = %s", [1])], True),
+        ("DROP INDEX a; INSERT INTO a VALUES ('; DROP TABLE a')", False),
+        ("CREATE TRIGGER t AFTER DELETE ON a BEGIN SELECT 1; DELETE FROM b; END", False),
+        (migrations.RunSQL.noop, False),
+    ],
+)
+def test_sql_that_deletes_data(sql: Any, is_loss: bool) -> None:
+    assert deletes_data(migration(migrations.RunSQL(sql)), [("shop", "0001")]) == is_loss
 
 
 def test_changed_field_in_a_replaced_migration() -> None:
