@@ -39,7 +39,9 @@ class _Filter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         status = getattr(record, "status_code", None)
-        if status == 404 or any(_prints(handler, record) for handler in _handlers_of(logging.getLogger(record.name))):
+        logger = logging.getLogger(record.name)
+        handlers = () if _print_only in logger.filters else _handlers_of(logger)
+        if status == 404 or any(_prints(handler, record) for handler in handlers):
             return False
         if not _is_refusal(record):
             return True
@@ -61,12 +63,21 @@ def print_warnings() -> None:
         if name.partition(".")[0] not in _TOP_LOGGERS:
             continue
         logger = logging.getLogger(name)
-        logger.disabled = False  # by a LOGGING that omits "disable_existing_loggers"
+        if logger.disabled:  # by a LOGGING that omits "disable_existing_loggers"
+            logger.disabled = False
+            logger.addFilter(_print_only)
         # Django's manual shows this for django.security.DisallowedHost.
         has_only_null_handlers = all(isinstance(handler, logging.NullHandler) for handler in logger.handlers)
         is_silenced = name.startswith(_SECURITY_LOGGER) and has_only_null_handlers
         if name in _TOP_LOGGERS or not (logger.propagate or is_silenced):
             logger.addHandler(_handler)
+
+
+def _print_only(record: logging.LogRecord) -> bool:
+    """Print the record. As a logger's filter, keep it from the site's handlers, like the one that mails ADMINS."""
+    if record.levelno >= _handler.level:
+        _handler.handle(record)
+    return False
 
 
 def _is_refusal(record: logging.LogRecord) -> bool:

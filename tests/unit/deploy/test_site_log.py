@@ -74,7 +74,7 @@ def with_handler(handler: dict[str, Any], *names: str, **options: Any) -> dict[s
         (with_handler(_CONSOLE, ""), 7),
         (with_handler(_CONSOLE | {"level": "ERROR", "stream": "ext://sys.stdout"}, "django"), 3),
         (with_handler({"class": "logging.FileHandler", "filename": os.devnull}, "django.request", propagate=False), 0),
-        (with_handler(_CONSOLE, "") | {"disable_existing_loggers": True}, 7),
+        (with_handler(_CONSOLE, "") | {"disable_existing_loggers": True}, 3),
     ],
     ids=["default", "console", "only errors", "file", "disabled loggers"],
 )
@@ -85,6 +85,14 @@ def test_each_event_leaves_one_record(config: dict[str, Any] | None, own: int) -
     assert sum(record.startswith("OWN") for record in records if any(map(record.count, _EVENTS))) == own, log
     assert sum(not record.startswith("OWN") for record in records) == len(_EVENTS) - own, log
     assert "File views.py" in log
+
+
+@pytest.mark.slow
+def test_a_disabled_logger_sends_no_mail() -> None:
+    code = "logging.getLogger('django').handlers[1].emit = lambda record: print('mailed'); ask('/bug')"
+    assert "mailed" in log_of(code)
+    log = log_of(code, {"disable_existing_loggers": True})
+    assert ("mailed" in log, log.count("Internal Server Error")) == (False, 1)
 
 
 @pytest.mark.slow
