@@ -142,6 +142,8 @@ def _is_new_in_home(change: real_paths.Change, home: Path) -> bool:
     path = Path(change.path)
     if path.parent != home or path.name.startswith(".") or os.path.lexists(path) or change.has_no_effect:
         return False
+    if _OF_ONE_NODE.search(path.name):  # such as a rotated log, which no other machine needs
+        return False
     # This package keeps its own data there.
     frame: FrameType | None = sys._getframe()
     while frame and (frame.f_globals is globals() or _package(frame) in sys.stdlib_module_names):

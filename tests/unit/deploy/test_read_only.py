@@ -83,6 +83,7 @@ def test_a_machine(tmp_path: Path) -> None:
     write(tmp_path, {"site/manage.py": "", "home/old/a": ""})
     start = "home = release / 'home'; read_only.watch_machine(release, home)"
     allowed = ["(home / '.cache').mkdir()", "(home / 'old/b').touch()", "tempfile.TemporaryFile()"]
+    allowed += ["(home / 'site.log').touch()", "os.rename(home / 'site.log', home / 'site.log.1')"]
     allowed.append("os.open('b', os.O_CREAT, dir_fd=os.open(release, os.O_RDONLY))")
     assert run(tmp_path, start, *allowed) == (["done"] * len(allowed), "")
     results, log = run(tmp_path, start, "(home / 'bills').mkdir()", "os.mkdir('charts')")
