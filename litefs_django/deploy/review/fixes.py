@@ -8,7 +8,7 @@ from pathlib import Path
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.job_checks import check_schedule
-from litefs_django.deploy.review.queue_checks import check_workers
+from litefs_django.deploy.review.queue_checks import check_beat_file, check_workers
 from litefs_django.deploy.review.settings_checks import check_local_servers
 from litefs_django.deploy.review.written_checks import check_written
 
@@ -22,6 +22,7 @@ def check_needs(project: Project, storages: Mapping[str, Path]) -> list[Finding]
         *check_written(project, storages),
         *check_local_servers(project),
         *check_workers(project),
+        *check_beat_file(project),
         *check_schedule(project),
     ]
 

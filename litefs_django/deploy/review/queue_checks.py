@@ -31,6 +31,7 @@ WORKER_COMMANDS = (
 _KNOWN_WORKER = re.compile(rf"\b({'|'.join(WORKER_COMMANDS)}|celery)\b")
 # Celery's scheduler runs as `celery beat`, or in a worker with --beat or -B. --without-heartbeat is another option.
 _BEAT = r"(?<!heart)beat\b| -B\b"
+_BEAT_DEFAULTS = {"beat_scheduler": "celery.beat:PersistentScheduler", "beat_schedule_filename": "celerybeat-schedule"}
 _CELERY_MODULES = ("celery", "celery_app", "celeryapp")
 _UNKNOWN_APP = "YOUR_APP"
 _RQ_SERVER = ("URL", "HOST", "PORT", "DB", "UNIX_SOCKET_PATH", "USE_REDIS_CACHE", "SENTINELS")
@@ -66,6 +67,22 @@ def check_workers(project: Project) -> Iterator[Finding]:
             yield Finding(code, message, hint, fix.lines)
         else:
             yield Finding.with_fix(code, message, f"Add to {project.file}:", fix)
+
+
+def check_beat_file(project: Project) -> Iterator[Finding]:
+    """Find a scheduler of Celery that would store its times in the release, as it does by default (E112)."""
+    beats = [command for command in project.deploy.workers if re.search(rf"celery\b.*({_BEAT})", command)]
+    unplaced = [command for command in beats if not re.search(r" (--schedule|-[sS])", command)]
+    if not unplaced:
+        return
+    _, app = _find_celery_app(project) or ("", None)
+    names = [*project.loaded.values, *_options(project.loaded, "CELERY")]
+    is_in_settings = any(re.search("beat_schedule(r|_filename)$", name.lower()) for name in names)
+    in_code = [getattr(app.conf, name, None) for name in _BEAT_DEFAULTS] if app else []
+    if not is_in_settings and set(in_code) <= {None, *_BEAT_DEFAULTS.values()}:
+        message = f"{listing(map(repr, unplaced))} writes the file celerybeat-schedule, but the release is read-only."
+        hint = f'In "WORKERS" of {project.file}, add --scheduler={_beat_scheduler(project.loaded)} to the command.'
+        yield Finding("E112", message, hint)
 
 
 def missing_commands(project: Project) -> list[str]:
@@ -176,13 +193,16 @@ def _of_celery(project: Project) -> Iterator[_Worker]:
         return
     if not any(value for key, value in options.items() if key.endswith("always_eager")):
         yield _Worker("Celery", f"celery --app={name} worker", r"celery\b.*\b(worker|multi)\b")
-    has_app = loaded.has_app("django_celery_beat")
-    if has_app or has_jobs:
-        # Celery's default scheduler stores its times in a file, and so would repeat jobs after a failover.
-        scheduler = "django_celery_beat.schedulers:DatabaseScheduler" if has_app else "celery.beat:Scheduler"
+    if has_jobs or loaded.has_app("django_celery_beat"):
         is_chosen = any(key.endswith("beat_scheduler") for key in options)
-        option = "" if is_chosen else f" --scheduler={scheduler}"
+        option = "" if is_chosen else f" --scheduler={_beat_scheduler(loaded)}"
         yield _Worker("Celery", f"celery --app={name} beat{option}", _BEAT, "W131")
+
+
+def _beat_scheduler(loaded: LoadedSettings) -> str:
+    """Return a scheduler without a file. The default one's file would also repeat jobs after a failover."""
+    has_app = loaded.has_app("django_celery_beat")
+    return "django_celery_beat.schedulers:DatabaseScheduler" if has_app else "celery.beat:Scheduler"
 
 
 def _find_celery_app(project: Project) -> tuple[str, Any] | None:

@@ -30,6 +30,7 @@ _COMPARED = ("DATABASES", "STORAGES", "LITEFS", "WAGTAILDOCS_SERVE_METHOD", *nod
 _ALWAYS = re.compile(r'DATABASES.*\["NAME"\]|STORAGES\["default"\]\["BACKEND"\]|LITEFS\["ENABLED"\]')
 _LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|\*|")
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
+_WITH_SERVERS = re.compile("CACHES|CHANNEL|BROKER|CELERY|DJANGO_HUEY|RQ_|Q_CLUSTER")
 _MAY_KEEP_OLD_VALUE = re.compile("FALLBACKS|DIRS?$")  # like SECRET_KEY_FALLBACKS and STATICFILES_DIRS
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
 
@@ -260,16 +261,19 @@ def check_backup(release: CopiedRelease) -> Iterator[Finding]:
 
 
 def check_local_servers(project: Project) -> Iterator[Finding]:
-    """Report caches and queues that expect their server on the same machine, unless PACKAGES has it (E119)."""
+    """Report caches and queues that expect their server on the same machine (E119)."""
+
+    def is_provided(package: str, setting: str) -> bool:
+        # A channel layer keeps nothing that the next primary needs.
+        return package in project.deploy.packages and (not project.is_cluster or setting == "CHANNEL_LAYERS")
+
     places: dict[str, list[str]] = {}
     for name, place, text in project.loaded.texts():
-        if match_local_server(text) and re.search("CACHES|CHANNEL|BROKER|CELERY|DJANGO_HUEY|RQ_|Q_CLUSTER", name):
+        if match_local_server(text) and _WITH_SERVERS.search(name) and not is_provided(_server_package(text), name):
             places.setdefault(_server_package(text), []).append(place)
-    if _has_local_huey(project.loaded) and "redis-server" not in project.deploy.packages:
+    if _has_local_huey(project.loaded) and not is_provided("redis-server", "HUEY"):
         yield as_lost_queue(project, "E119", "HUEY: the queue expects redis-server on the site's own machine.")
     for package, found in places.items():
-        if package in project.deploy.packages:
-            continue
         message = f"{listing(found)}: the site expects {package} on its own machine."
         hint = "Use a server that all machines reach, or a backend that needs none."
         if project.is_cluster:

@@ -142,7 +142,7 @@ def _check_log_files(project: Project, listed: Collection[str]) -> Iterator[Find
         if path.is_relative_to(project.root):
             is_writable = project.keeps(path)
         else:
-            is_writable = any(map(path.is_relative_to, (*_WRITABLE, str(Path.home()))))
+            is_writable = any(path.is_relative_to(str(place)) for place in (*_WRITABLE, Path.home()))
         if not is_writable:
             line = f"{place} = {json.dumps(f'{directory}/{path.name}', ensure_ascii=False)}"
             fix = Fix(settings=[line], directories=[] if project.keeps(project.path(directory)) else [directory])

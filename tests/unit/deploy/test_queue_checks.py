@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django.deploy.review.queue_checks import check_workers, missing_commands
+from litefs_django.deploy.review.queue_checks import check_beat_file, check_workers, missing_commands
 from tests.unit.deploy.test_settings_findings import Site
 
 HUEY = "huey.contrib.djhuey"
@@ -134,6 +134,27 @@ def test_the_lines_for_celery(
     site.follow(check_workers(site.project))
     assert site.project.deploy.workers == [*workers, *commands]
     assert missing_commands(site.project) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "values", "code", "is_refused"),
+    [
+        ("celery -A shop beat", {}, "", True),
+        ("celery -A shop worker -B", ENTRY, "", True),
+        ("celery -A shop worker --without-heartbeat", {}, "", False),
+        (BEAT, {}, "", False),
+        ("celery -A shop beat -s /var/tmp/times", {}, "", False),
+        ("celery -A shop beat", {"CELERY_BEAT_SCHEDULER": "own"}, "", False),
+        ("celery -A shop beat", {}, "app.conf.beat_scheduler = 'own'", False),
+    ],
+)
+def test_the_file_of_celery_beat(
+    project: Path, command: str, values: dict[str, Any], code: str, is_refused: bool
+) -> None:
+    (project / "queued/celery_app.py").write_text(f"from celery import Celery\napp = Celery()\n{code}")
+    site = Site(project, **values)
+    site.values["LITEFS_DEPLOY"]["WORKERS"] = [command]
+    assert [found.code for found in check_beat_file(site.project)] == ["E112"] * is_refused
 
 
 def test_a_celery_app_that_is_not_found(project: Path) -> None:

@@ -213,6 +213,15 @@ def test_no_line_gives_each_machine_its_own_data(
 
 
 @pytest.mark.parametrize(
+    ("name", "codes"), [("CELERY_BROKER_URL", ["E119"]), ("CACHES", ["E119"]), ("CHANNEL_LAYERS", [])]
+)
+def test_a_server_on_each_machine(tmp_path: Path, name: str, codes: list[str]) -> None:
+    site = Site(tmp_path, "abc", **{name: {"default": {"LOCATION": "redis://localhost"}}})
+    site.values["LITEFS_DEPLOY"]["PACKAGES"] = ["redis-server"]
+    assert [found.code for found in check_local_servers(site.project)] == codes
+
+
+@pytest.mark.parametrize(
     ("name", "key"),
     [
         ("LOGO_DIR", "SHARED_DIRECTORIES"),
