@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from importlib import import_module
 from typing import Any
 from urllib.parse import urlsplit
 
 from django.apps import apps
 from django.conf import settings
-from django.contrib.auth import get_user_model
+from django.contrib.auth import get_user_model, load_backend, login
 from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils.http import is_same_domain
@@ -28,15 +29,16 @@ def login_middleware(get_response: Callable[[HttpRequest], HttpResponse]) -> Cal
     def middleware(request: HttpRequest) -> HttpResponse:
         if request.path_info != _LOGIN:
             return get_response(request)
-        from django.test import Client  # slow, and each task imports this module
-
-        client = Client()
+        request.session = import_module(settings.SESSION_ENGINE).SessionStore()
         try:
-            client.force_login(_get_or_create_superuser())
+            # Some backends decide only on permissions. Django's test client does the same, but its import is slow.
+            backend = next(name for name in settings.AUTHENTICATION_BACKENDS if hasattr(load_backend(name), "get_user"))
+            login(request, _get_or_create_superuser(), backend)
+            request.session.save()
         except Exception:  # a user model may need further fields
             return HttpResponse(status=501)
         response = HttpResponse()
-        response.cookies = client.cookies
+        response.set_cookie(settings.SESSION_COOKIE_NAME, request.session.session_key or "")
         return response
 
     return middleware

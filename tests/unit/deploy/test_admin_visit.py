@@ -12,6 +12,7 @@ import django
 import pytest
 from django.db.utils import ConnectionHandler
 
+from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.on_machine.sample import write_sample
 from tests.unit.deploy.checkout import Checkout
 
@@ -99,6 +100,14 @@ def test_a_new_site_gets_all_faults_in_one_error(site: Checkout) -> None:
     assert admin == "- For a superuser, https://site.test/admin/ has the status 500."
     assert "SILENCED_SYSTEM_CHECKS" in fix
     assert found["users"] is None
+
+
+@pytest.mark.slow
+def test_no_variable_gives_a_real_server_the_login(site: Checkout) -> None:
+    code = "import litefs_settings; print(litefs_settings.MIDDLEWARE)"
+    rehearsal = Isolation(site.machine).variables() | {"LITEFS_REHEARSAL": "1"}
+    real, rehearsed = site.printed_on_machine(f"{code}; print(settings.MIDDLEWARE)", **rehearsal).splitlines()
+    assert ("login_middleware" in real, "login_middleware" in rehearsed) == (False, True)
 
 
 @pytest.mark.exhaustive
