@@ -35,7 +35,6 @@ class Refusal:
     reason: str  # a clause like "it runs git"
     migration: str  # the one that made the call, or ""
     is_in_settings: bool
-    is_at_start: bool  # only for equality, so that `refusals` lists the same call again when a page makes it
 
 
 @dataclass(frozen=True)
@@ -94,9 +93,7 @@ class Isolation:
         """Store a refusal in a file, because the site may catch the exception."""
         if callers.is_reporting():
             return
-        refusal = Refusal(
-            kind, reason, callers.running_migration(), callers.is_loading_settings(), callers.is_starting()
-        )
+        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_loading_settings())
         with open(self.directory / "refusals", "a", encoding="utf-8") as file:
             file.write(f"{json.dumps(asdict(refusal))}\n")
 

@@ -1,9 +1,8 @@
-"""Migrates and loads the site on this computer, and serves its static files."""
+"""Loads the site on this computer, and serves its static files."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,28 +12,20 @@ from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.exceptions import SuspiciousFileOperation
-from django.core.management import call_command
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.urls import get_resolver
 from django.utils._os import safe_join
 from django.views.static import serve
 
-from litefs_django import conf
 from litefs_django.deploy.on_machine.application import import_application
 from litefs_django.deploy.on_machine.site_log import print_warnings
+from litefs_django.deploy.on_machine.trial import is_static
 
 if TYPE_CHECKING or django.VERSION < (6, 2):
     from django.utils.deprecation import MiddlewareMixin
 else:
     from django.middleware import MiddlewareMixin
-
-
-def migrate() -> None:
-    """Apply the migrations, and create the tables of database caches."""
-    call_command("litefs_migrate", verbosity=0)
-    for alias in conf.databases():
-        call_command("createcachetable", database=alias, verbosity=0)
 
 
 def load(path: str) -> Any:
@@ -50,26 +41,17 @@ class StaticFiles(MiddlewareMixin):
     """Middleware that serves static files without collectstatic."""
 
     def process_request(self, request: HttpRequest) -> HttpResponseBase | None:
-        path = find_static(static_name(request.path) or "")
+        path = _find_static(request.path.removeprefix(settings.STATIC_URL or "")) if is_static(request.path) else None
         return serve(request, os.path.basename(path), os.path.dirname(path)) if path else None
 
 
-def find_static(name: str) -> str | None:
+def _find_static(name: str) -> str | None:
     """Return the file's path. Also look in STATIC_ROOT, where some packages write."""
     with suppress(SuspiciousFileOperation, ValueError):
         found = finders.find(name) if name and apps.is_installed("django.contrib.staticfiles") else None
         paths = [found, safe_join(str(settings.STATIC_ROOT), name)]
         return next((path for path in paths if path and os.path.isfile(path)), None)
     return None
-
-
-def static_names() -> Iterator[str]:
-    """Yield the name of each file that collectstatic would collect."""
-    if apps.is_installed("django.contrib.staticfiles"):
-        for finder in finders.get_finders():
-            with suppress(OSError):  # the checks report a missing directory
-                for name, storage in finder.list([]):
-                    yield os.path.join(getattr(storage, "prefix", None) or "", name)
 
 
 def static_files() -> dict[str, Path]:
@@ -87,9 +69,3 @@ def static_files() -> dict[str, Path]:
             for path in (os.path.join(directory, name) for name in names):
                 found.setdefault(os.path.relpath(path, settings.STATIC_ROOT), path)
     return {name: Path(os.path.realpath(path)) for name, path in found.items()}
-
-
-def static_name(path: str) -> str | None:
-    """Return the name of the static file at this path of a URL; None unless the path is below STATIC_URL."""
-    prefix = settings.STATIC_URL or ""
-    return path.removeprefix(prefix) if prefix.strip("/") and path.startswith(prefix) else None

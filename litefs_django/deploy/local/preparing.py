@@ -12,8 +12,8 @@ from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
+from litefs_django import conf
 from litefs_django.checks.storages import disk_storages
-from litefs_django.deploy.local.application import migrate
 from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.read_only import place_for_lines
@@ -29,7 +29,9 @@ def prepare(uploads: str | None) -> None:
     if settings.SETTINGS_MODULE != SETTINGS:
         raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
     offline = Path(os.environ["LITEFS_OFFLINE_PATH"])
-    migrate()
+    call_command("litefs_migrate", verbosity=0)
+    for alias in conf.databases():
+        call_command("createcachetable", database=alias, verbosity=0)
     if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
         try:
             call_command("litefs_files", "import", uploads, verbosity=0)

@@ -12,7 +12,6 @@ from typing import NoReturn
 from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local import nodes
-from litefs_django.deploy.local.application import static_names
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.nodes import Node
 from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_signals
@@ -183,4 +182,4 @@ class WrittenFiles:
 
     def _find(self) -> Iterator[Unshared]:
         for disk in self._site.disks.values():
-            yield from find_unshared_static(disk.static_root, self._since, collected=static_names())
+            yield from find_unshared_static(disk.static_root, self._since)

@@ -19,10 +19,7 @@ def _load() -> dict[str, Any]:
     if REHEARSAL not in os.environ:
         return {name: value for name, value in vars(import_module(SETTINGS_MODULE)).items() if name.isupper()}
     # The migrations run again later, so they must not reach anything that the site uses.
-    if rules.VARIABLE in os.environ:
-        isolation = rules.Isolation.inherited()
-    else:
-        isolation = rules.Isolation(Path(os.environ["LITEFS_OFFLINE_PATH"]))
+    isolation = rules.Isolation.inherited()
     site = guard.load_settings(isolation, SETTINGS_MODULE)
     return site | services.replaced_settings(isolation, site)
 

@@ -97,11 +97,6 @@ class Project:
         databases = [named_at for _, named_at, path in self.named_paths() if path.suffix in DATABASE_EXTENSIONS]
         return place in databases or bool(LOGS_AND_CACHES.match(place))
 
-    def is_in_media_root(self, path: Path) -> bool:
-        """Return True for a path among the uploads. A MEDIA_ROOT that also has the code does not count."""
-        root = self.path(self.loaded.values.get("MEDIA_ROOT") or "")
-        return path.is_relative_to(root) and not self.directory.is_relative_to(root)
-
     @cached_property
     def shared(self) -> dict[str, Path]:
         """The directories that all machines share, by name."""

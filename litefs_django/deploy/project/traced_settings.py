@@ -48,7 +48,7 @@ def _trace(text: str, filename: str, base: str, without_debug: list[str]) -> dic
     own: dict[str, Any] = {}
     get_variable = type(os.environ).__getitem__
 
-    def on_variable(environ: Any, name: str) -> str:
+    def on_variable(environ: Any, name: Any) -> str:
         if isinstance(name, str) and name not in _OF_THE_MACHINES:
             variables.append(name)
         return get_variable(environ, name)

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
@@ -110,7 +111,7 @@ def test_the_nodes_assume_the_lines_of_a_first_deploy(
         HUEY={"huey_class": "huey.SqliteHuey", "filename": tmp_path / "huey.db"},
     ):
         site = LocalSite(tmp_path, tmp_path / "nodes")
-        site.loaded.values["INSTALLED_APPS"] = ["huey.contrib.djhuey"]
+        site.loaded = replace(site.loaded, values={**site.loaded.values, "INSTALLED_APPS": ["huey.contrib.djhuey"]})
         site.assume_fixes(Mock())
     assert site.loaded.values["HUEY"]["huey_class"] == "litefs_django.huey.DatabaseHuey"
     assert site.deploy.directories == ["logs"]

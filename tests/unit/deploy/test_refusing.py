@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from litefs_django.deploy.isolation.rules import Isolation
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 CODE = """
@@ -39,5 +40,6 @@ def test_statements(checkout: Checkout) -> None:
     # On LiteFS, the backend ignores this while it opens a connection.
     option = 'DATABASES["default"].setdefault("OPTIONS", {})["init_command"] = "PRAGMA page_size = 1024"'
     checkout.add({"litefs_settings.py": f"{option}\nLITEFS['MOUNT_PATH'] = {str(checkout.path / 'shop')!r}"})
-    assert checkout.printed_on_machine(CODE, LITEFS_REHEARSAL="1").split() == ["refused"] * 6 + ["ran"] * 3
+    rehearsal = Isolation(checkout.machine).variables() | {"LITEFS_REHEARSAL": "1"}
+    assert checkout.printed_on_machine(CODE, **rehearsal).split() == ["refused"] * 6 + ["ran"] * 3
     assert checkout.printed_on_machine(CODE).split() == ["ran"] * 9

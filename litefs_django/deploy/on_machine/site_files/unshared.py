@@ -53,15 +53,13 @@ def find_in_release(release: Path) -> list[Unshared]:
     return find_unshared_static(release / "static", status.st_mtime_ns, is_copy=is_copy)
 
 
-def find_unshared_static(
-    root: Path, since: int, collected: Iterable[str] = (), *, is_copy: bool = False
-) -> list[Unshared]:
-    """Return what was written after the Unix time `since`, in nanoseconds. A deploy would add `collected`."""
+def find_unshared_static(root: Path, since: int, *, is_copy: bool = False) -> list[Unshared]:
+    """Return what was written after the Unix time `since`, in nanoseconds."""
     files = dict(_files(root, since, is_copy=is_copy))
     written = sorted(name for name, is_new in files.items() if is_new)
     if not written:
         return []
-    installed = [*(name for name, is_new in files.items() if not is_new), *collected]
+    installed = [name for name, is_new in files.items() if not is_new]
     taken = {Path(), *(parent for name in installed for parent in Path(name).parents)}
     groups = defaultdict(list)
     for name in written:
