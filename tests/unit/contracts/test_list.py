@@ -31,7 +31,8 @@ app.ready AppConfig.create BaseDatabaseWrapper.connect builtins.open DictConfigu
 FileHandler.__init__ FileSystemStorage.location.func io.open MigrationExecutor.apply_migration os.access os.chmod
 os.environ.__getitem__ os.listdir os.lstat os.mkdir os.open os.path.lexists os.remove os.rename os.replace os.rmdir
 os.scandir os.stat os.unlink os.utime post_migrate.send pre_migrate.send shutil.rmtree sqlite3.connect
-sqlite3.dbapi2.connect Storage.__getattribute__ sys.addaudithook tempfile.NamedTemporaryFile tempfile.tempdir
+sqlite3.dbapi2.connect Storage.__getattribute__ sys.addaudithook sys.settrace tempfile.NamedTemporaryFile
+tempfile.tempdir
 """
 
 # Prints the functions that are replaced in loops, whose names a search of the source cannot see.
@@ -99,7 +100,7 @@ def test_isolated_runs_get_no_further_patch(sources: dict[Path, str]) -> None:
         ("import time\ntime.sleep = print", "time.sleep"),
         ("import time\nsetattr(time, 'sleep', print)", "time.sleep"),
         ("a.b = print  # type: ignore[method-assign]", "a.b"),
-        ("import sys\nsys.settrace(print)", "sys.settrace"),
+        ("import sys\nsys.setprofile(print)", "sys.setprofile"),
     ],
 )
 def test_the_search_finds(source: str, name: str) -> None:

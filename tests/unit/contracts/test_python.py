@@ -118,6 +118,19 @@ def test_each_read_of_a_variable_passes_one_method() -> None:
     assert {"A", "B", "NO SUCH NAME"} <= {call.args[1] for call in read.call_args_list}
 
 
+@covers("sys.settrace")
+def test_a_trace_function_runs_before_each_line_of_a_module() -> None:
+    program = """
+import sys
+def trace(frame, event, argument):
+    frame.f_globals["DEBUG"] = False
+    return trace
+sys.settrace(trace)
+exec("DEBUG = True\\nassert not DEBUG", {})
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 @covers("DictConfigurator.configure_handler", "FileHandler.__init__")
 def test_log_handlers_pass_both_methods(tmp_path: Path) -> None:
     program = """
