@@ -33,7 +33,7 @@ class Disk:
 
     @property
     def root(self) -> Path:
-        """The top of the copies. It is outside of `directory`, in all of which the node can write."""
+        """The top of the copies. The node can write everywhere in `directory`, so they are outside."""
         return self.directory.parent / "copies" / self.directory.name / "disk"
 
     def copy_of(self, real: Path) -> Path:

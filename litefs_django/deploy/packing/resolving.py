@@ -64,7 +64,7 @@ _SOURCE_ONLY = {
     "systemd-python": ["libsystemd-dev", "pkg-config"],
     "uwsgi": [],
 }
-# uv would build these packages to learn their dependencies, for which this computer may lack the libraries.
+# uv would build these packages to learn their dependencies, and this computer may lack the libraries for that.
 _KNOWN_DEPENDENCIES: dict[str, list[str]] = {name: [] for name in (*_SOURCE_ONLY, "pysyncobj")} | {
     "gssapi": ["decorator"],
     "python-ldap": ["pyasn1>=0.3.7", "pyasn1-modules>=0.1.5"],
@@ -116,7 +116,7 @@ class Resolution:
         return sorted(packages)
 
     def replaced_among(self, pylock: str) -> list[str]:
-        """Return NAME==VERSION for each package of that file of which these lines install only other versions."""
+        """Return NAME==VERSION for each package in `pylock` that these lines install only in other versions."""
         pins = list(filter(None, map(parse, self.lines)))
         replaced = []
         for package in tomllib.loads(pylock)["packages"]:
@@ -276,7 +276,7 @@ class Resolver:
         return self._hide_secrets(relocate(line, self._copy.parent, self._copy))
 
     def _hide_secrets(self, text: str) -> str:
-        """Put the variables back for their values, of which uv may have quoted some characters."""
+        """Replace the secret values by their variables. uv may have quoted some of their characters."""
         names = sorted(self._secrets, key=lambda name: -len(self._secrets[name]))
         patterns = ("".join(f"(?:{re.escape(c)}|%{ord(c):02X})" for c in self._secrets[name]) for name in names)
         values = re.compile("|".join(f"({pattern})" for pattern in patterns))

@@ -46,7 +46,7 @@ def rehearse_with_copy(
 
 
 def _prepare(machine: Machine, release: Release) -> str:
-    # This is no step, because a machine runs only one at a time, and the primary's is the rehearsal.
+    # The copy is not made in a step, because a machine runs only one at a time, and the primary's is the rehearsal.
     return str(machine.ask_task(release.id, "prepare_copy"))
 
 

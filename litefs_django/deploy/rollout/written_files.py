@@ -14,7 +14,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.packing.release import Release
 
 _EXAMPLES = 3  # file names for each machine
-_MAX_DIRECTORIES = 200  # for which the advice is worked out
+_MAX_DIRECTORIES = 200  # the advice covers no more
 
 
 def check_unlisted(console: Console, deployed: Release, release: Release) -> None:
