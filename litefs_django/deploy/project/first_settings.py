@@ -30,7 +30,7 @@ from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
-from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
+from litefs_django.deploy.project.settings_modules import extended_by, is_complete, is_for_development, modules_for
 
 MAIL_ADMINS = 'LITEFS["ALERTS"]["MAIL_ADMINS"] = True'
 _KEY_LENGTH = 60  # of a made-up SECRET_KEY; the settings may refuse a short one
@@ -188,7 +188,10 @@ def _choose_module(file: SettingsFile, first: FirstArguments) -> str:
         raise DeployError(f"{module!r} is no settings module. Name one like this: --base-settings mysite.production")
     if first.base_settings or not (is_default_module(file.project, module) or is_for_development(module)):
         return module
-    found = [name for name, path in modules_for(file.name, module).items() if is_complete(path)]
+    modules = modules_for(file.name, module)
+    if not modules and is_for_development(module):
+        return extended_by(module) or module
+    found = [name for name, path in modules.items() if is_complete(path)]
     if len(found) > 1 and module not in found:
         choices = " or ".join(found)
         raise DeployError(f"The site has several settings for production. Add --base-settings with {choices}.")

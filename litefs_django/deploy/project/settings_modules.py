@@ -29,6 +29,19 @@ def modules_for(deployment: str, module: str) -> dict[str, Path]:
     return {}
 
 
+def extended_by(module: str) -> str:
+    """Return the one nearby module that `module` imports with "*", if that has a whole site; or else ""."""
+    nearby = _modules_near(module)
+    text = nearby[module].read_text("utf-8", "replace") if module in nearby else ""
+    parent = module.rpartition(".")[0]
+    imported = re.findall(r"(?m)^from\s+(\S+)\s+import\s+\*", text)
+    names = [f"{parent}{name}" if name.startswith(".") else name for name in imported]
+    if len(names) != 1 or names[0] not in nearby:
+        return ""
+    assigned = re.findall(rb"(?m)^\s*([A-Z_]+)\s*[=:]", nearby[names[0]].read_bytes())
+    return names[0] if {b"INSTALLED_APPS", b"DATABASES"} <= set(assigned) else ""
+
+
 def _modules_near(module: str) -> dict[str, Path]:
     """Return the files beside and in `module` by their dotted names, without importing them."""
     found: dict[str, Path] = {}

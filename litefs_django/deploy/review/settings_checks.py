@@ -224,7 +224,8 @@ def check_replaced(release: CopiedRelease) -> Iterator[Finding]:
     own = release.shipped.base
     values = release.shipped.values
     engines = [f'DATABASES[{json.dumps(alias)}]["ENGINE"]' for alias in _lost_engines(release)]  # see check_engines
-    differing = [place for name in _COMPARED for place in _differences(name, own.get(name), values.get(name))]
+    chosen = filter(own.get, _COMPARED)  # a False for HTTPS is Django's default, which suits only runserver
+    differing = [place for name in chosen for place in _differences(name, own[name], values.get(name))]
     places = [place for place in differing if not _ALWAYS.fullmatch(place) and place not in engines]
     if not places:
         return

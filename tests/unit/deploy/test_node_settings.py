@@ -13,7 +13,8 @@ from tests.unit.deploy.checkout import FIRST, Checkout
 
 OWN = """
     ALLOWED_HOSTS = ["site.test", "www.site.test", ".customers.site.test", "localhost", "*"]
-    SECURE_SSL_REDIRECT = False
+    SECURE_SSL_REDIRECT = SESSION_COOKIE_SECURE = False
+    SECURE_PROXY_SSL_HEADER = ("HTTP_SCHEME", "https")
     LITEFS = {"ENABLED": False, "WRITES": ["/confirm/*"], "MOUNT_PATH": "/mnt", "METRICS": {"TOKEN": "hunter2" * 6}}
 """
 PRINT_WRITES = 'print(settings.ONLINE_LITEFS.get("WRITES"))'
@@ -60,7 +61,7 @@ def test_a_new_file(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
     assert "ALLOWED_HOSTS in shop.settings: www.site.test, .customers.site.test.\n" in result.stdout
-    assert 'values of shop.settings: LITEFS["MOUNT_PATH"], SECURE_SSL_REDIRECT.\n' in result.stdout
+    assert 'values of shop.settings: LITEFS["MOUNT_PATH"], SECURE_PROXY_SSL_HEADER.\n' in result.stdout
     assert checkout.printed_on_machine(PRINT_WRITES) == "['/confirm/*']"
     assert len((checkout.path / "litefs_settings.py").read_text().splitlines()) < 37
 

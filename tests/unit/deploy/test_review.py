@@ -227,7 +227,10 @@ def test_state_in_memory(checkout: Checkout, cores: int, files: dict[str, str], 
 @pytest.mark.exhaustive
 def test_only_settings_for_development(checkout: Checkout) -> None:
     checkout.add({"shop/development.py": "from .settings import *"})
-    assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
+    assert checkout.deploy(*FIRST, "--dry-run", "--base-settings=shop.development").errors == {"E115"}
+    result = checkout.deploy(*FIRST, "--settings=shop.development")
+    assert result.has_begun, result.refusal
+    assert "The machines' settings extend shop.settings." in result.stdout
 
 
 @pytest.mark.exhaustive
