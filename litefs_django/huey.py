@@ -33,7 +33,10 @@ from litefs_django.worker_crashes import TaskInterrupted, report_interruption, r
 logger = logging.getLogger("litefs_django.tasks")
 
 if not hasattr(SqliteStorage, "reserve"):
-    raise ImproperlyConfigured(f"litefs_django.huey needs Huey 3.5.5 or later, not {huey.__version__}: upgrade huey.")
+    raise ImproperlyConfigured(
+        f"DatabaseHuey needs Huey 3.5.5 or later, not {huey.__version__}. Upgrade huey, also in your requirements or "
+        "lock file."
+    )
 
 # The timestamp of running tasks in the schedule: in the year 9999.
 _RUNNING = 253_370_764_800

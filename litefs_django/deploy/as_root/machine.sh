@@ -337,9 +337,11 @@ update_package_lists() {
     for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
 }
 
+# A renamed package provides its old name, as Debian 13's libmagic1t64 provides libmagic1.
 install_packages() {
-    local states
-    if ! states=$(dpkg-query --show --showformat='${db:Status-Status}\n' "$@" 2> /dev/null) || grep -qvx installed <<< "$states"; then
+    local present
+    present=$(dpkg-query --show --showformat='${db:Status-Status} ${Package}, ${Provides}\n' | sed -n 's/^installed //p' | tr -s ', ' '\n')
+    if printf '%s\n' "$@" | grep -vxF "$present" > /dev/null; then
         update_package_lists
         quietly apt-get install --yes --no-upgrade --no-install-recommends --option DPkg::Lock::Timeout=600 "$@"
         sync_disks # dpkg does not sync what the scripts of a package write

@@ -42,7 +42,7 @@ class Clearance:
         self.deployed: DeployedSecrets | None = None  # of that release
         self.refusals = Refusals()
         self.warnings: list[str] = []  # the thread of `preflight` appends, too
-        self.needs_env_file = False  # True if a warning advises a variable in that file
+        self.needs_env_file = False  # True if a finding advises a variable in that file
         self.next_runs: list[str] = []  # a line for each scheduled command
 
     def report(self) -> None:

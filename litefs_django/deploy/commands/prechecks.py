@@ -190,7 +190,7 @@ def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Seque
     stopping = [finding for finding in findings if finding.is_error]
     warnings = [finding for finding in findings if finding not in stopping]
     clearance.warnings.extend(map(str, warnings))
-    clearance.needs_env_file = any(finding.needs_env_file for finding in warnings)
+    clearance.needs_env_file = any(finding.needs_env_file for finding in findings)
     if stopping:
         refusals.add(*map(str, stopping), needs_settings_file=True)
         refusals.preface = "The checks have found problems."
@@ -200,8 +200,6 @@ def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Seque
                 f" If one does not apply to your site, silence its id in {deployment.file.path.name}, like this: "
                 f"SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}"
             )
-        if not exists(deployment.environment_path):
-            refusals.preface += f"\nIf you create {deployment.cluster.deploy.env_file}, add it to .gitignore."
 
 
 def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_consent: bool) -> None:

@@ -64,6 +64,15 @@ _SOURCE_ONLY = {
     "systemd-python": ["libsystemd-dev", "pkg-config"],
     "uwsgi": [],
 }
+# Packages whose wheels lack a library or a program that they need. Some fail only in the view that uses them.
+_NEEDED_TO_RUN = {
+    "cairocffi": ["libcairo2"],
+    "pdf2image": ["poppler-utils"],
+    "pytesseract": ["tesseract-ocr"],
+    "python-magic": ["libmagic1"],
+    "pyzbar": ["libzbar0"],
+    "weasyprint": ["libharfbuzz-subset0", "libpango-1.0-0", "libpangoft2-1.0-0"],
+}
 # uv would build these packages to learn their dependencies, and this computer may lack the libraries for that.
 _KNOWN_DEPENDENCIES: dict[str, list[str]] = {name: [] for name in (*_SOURCE_ONLY, "pysyncobj")} | {
     "gssapi": ["decorator"],
@@ -107,10 +116,12 @@ class Resolution:
 
     @property
     def packages(self) -> list[str]:
-        """The Debian packages that pip needs to install these lines."""
-        wanted = filter(None, map(parse, self.lines))
-        names = {each.name for each in wanted if may_apply(each) and not (each.url or "").endswith(".whl")}
-        packages = {package for name in names & set(_SOURCE_ONLY) for package in (*_COMPILER, *_SOURCE_ONLY[name])}
+        """The Debian packages that these lines need, to be installed and to run."""
+        packages: set[str] = set()
+        for wanted in filter(may_apply, filter(None, map(parse, self.lines))):
+            packages.update(_NEEDED_TO_RUN.get(wanted.name, ()))
+            if wanted.name in _SOURCE_ONLY and not (wanted.url or "").endswith(".whl"):
+                packages.update(_COMPILER, _SOURCE_ONLY[wanted.name])
         if any("git+" in line for line in self.lines):
             packages.add("git")
         return sorted(packages)

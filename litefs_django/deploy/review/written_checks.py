@@ -103,7 +103,8 @@ def as_lost_queue(project: Project, code: str, message: str) -> Finding:
     line = f'HUEY["huey_class"] = "{DATABASE_HUEY}"' if has_setting else f'HUEY = {{"huey_class": "{DATABASE_HUEY}"}}'
     if _has_old_huey():
         hint = f"Keep it in the database. Install huey>=3.5.5, and add to {project.file}:"
-        return Finding(code, message, hint, [line])
+        # With the line, the site stops and asks for the upgrade. A file fails anyway, but a local Redis works.
+        return Finding(code, message, hint, [line], fix=Fix(settings=[line]) if code == "E112" else None)
     return Finding.with_fix(code, message, f"Keep it in the database. Add to {project.file}:", Fix(settings=[line]))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -59,7 +60,7 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         try:
             found = cluster.each(try_on, machines)
         except DeployError as error:
-            raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
+            raise as_failed_trial(error) from error
         if cluster.primary in found:  # a replica may have got its page from the primary's release
             health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
     for result in found.values():
@@ -74,6 +75,13 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         return Trial(needs_rehearsal=False, migrated=migrated)
     # A primary that needed no trial serves the release already.
     return Trial(needs_rehearsal=cluster.primary is None or cluster.primary in found, migrated=[])
+
+
+def as_failed_trial(error: DeployError) -> DeployError:
+    message = f"{error}\n\nThe trial has failed. No machine was switched."
+    if re.search(r"^(ImportError|OSError): ", str(error), re.MULTILINE):  # as a loader of C libraries raises them
+        message += '\nIf the machines lack a library, add its Debian package to LITEFS_DEPLOY["PACKAGES"].'
+    return DeployError(message)
 
 
 def _needs_trial(machine: Machine, release: Release) -> bool:

@@ -209,6 +209,24 @@ def test_a_name_of_a_zone_that_is_not_installed_yet(site: Path, machine: Machine
     assert unknown.split()[-1] == "invalid"
 
 
+@pytest.mark.parametrize(
+    ("wanted", "is_missing"),
+    [("curl libmagic1 libmagic1t64", False), ("curl removed", True), ("old-name", True), ("libmagic", True)],
+)
+def test_apt_runs_only_for_a_missing_package(machine: Machine, site: Path, wanted: str, is_missing: bool) -> None:
+    require_program("dpkg-query")
+    root = site.parent
+    packages = [
+        "Package: curl\nStatus: install ok installed",
+        "Package: libmagic1t64\nStatus: install ok installed\nProvides: other, libmagic1 (= 1:5.46-5)",
+        "Package: removed\nStatus: deinstall ok config-files\nProvides: old-name",
+    ]
+    status = "".join(f"{each}\nVersion: 1\nArchitecture: all\nMaintainer: a\nDescription: a\n\n" for each in packages)
+    stubs = f"export DPKG_ADMINDIR={root}; update_package_lists() {{ echo apt; }}; quietly() {{ :; }}; sync_disks() {{ :; }}"
+    write(root, {"status": status, "machine.sh": (root / "machine.sh").read_text() + stubs})
+    assert ("apt" in machine.ask("install_packages", *wanted.split())) == is_missing
+
+
 def test_the_node_gives_its_status_only_for_its_own_settings(machine: Machine, site: Path) -> None:
     """A function stands in for curl. tests/cluster/raft/test_status_socket.py has the real answer."""
     root = site.parent

@@ -271,6 +271,13 @@ def test_debian_packages(site: Site) -> None:
     assert site.result.packages == ["gcc", "libc6-dev", "libpq-dev", "python3-dev"]
 
 
+def test_a_library_that_a_wheel_loads(site: Site) -> None:
+    wheel(site.index, "python_magic", 1)
+    wheel(site.index, "a", 1, "python-magic")
+    site.resolve("a")
+    assert site.result.packages == ["libmagic1"]
+
+
 @pytest.mark.parametrize("lock", ["poetry.lock", "Pipfile.lock", "pylock.toml"])
 def test_a_lock_that_lacks_the_packages_of_an_extra(site: Site, lock: str) -> None:
     """uv needs no file of the locked package "private"."""

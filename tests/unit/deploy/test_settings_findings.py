@@ -157,6 +157,17 @@ def test_a_queue_moves_into_the_database(tmp_path: Path, huey: dict[str, str] | 
     DatabaseHuey("site", **options)  # it accepts the keys of the other class
 
 
+@pytest.mark.parametrize(("name", "is_written"), [("huey.SqliteHuey", True), ("huey.RedisHuey", False)])
+def test_an_old_huey_needs_only_its_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, is_written: bool
+) -> None:
+    """litefs_local still runs an old Huey that has Redis on this computer."""
+    monkeypatch.setattr("litefs_django.deploy.review.written_checks.version", lambda package: "3.3.2")
+    (finding,) = check_needs(Site(tmp_path, HUEY={"huey_class": name}).project, {})
+    assert "Install huey>=3.5.5" in finding.hint
+    assert bool(finding.fix) == is_written
+
+
 def test_an_instance_of_huey(tmp_path: Path) -> None:
     site = Site(tmp_path, HUEY="<SqliteHuey>")  # as `as_plain` shows it
     assert find_fixes(site.project, {}) == []
