@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from litefs_django.deploy.project.settings_modules import extended_by
@@ -20,7 +22,7 @@ WHOLE = "INSTALLED_APPS = []\nif True:\n    DATABASES = {}"
         (WHOLE, WHOLE, ""),
     ],
 )
-def test_extended_by(tmp_path, monkeypatch, development, base, found):
+def test_extended_by(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, development: str, base: str, found: str) -> None:
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf/dev.py").write_text(development)
     (tmp_path / "conf/base.py").write_text(base)
