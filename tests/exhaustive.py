@@ -147,6 +147,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: DNS records and the web server": [
         on_machines("test_dns.py", "test_web_server.py", "test_updates.py"),
     ],
+    "Python 3.15": [
+        Program("py315", []),
+    ],
 }
 # These parts need a quiet machine, or the whole processor.
 ALONE = ("faults", "heavy faults and the soak test", "bursts and crowds")

@@ -1,12 +1,12 @@
 # The message board, from a checkout of the repository. compose.yaml starts three nodes of it.
-FROM python:3.13-slim AS litefs
+FROM python:3.14-slim AS litefs
 COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY litefs_django /src/litefs_django
 RUN pip install "/src[build]" \
     && printf 'INSTALLED_APPS = ["litefs_django"]\nLITEFS = {}\n' > /src/minimal.py \
     && django-admin litefs_install --settings minimal --pythonpath /src
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 ENV PYTHONUNBUFFERED=1
 # PySyncObj has no wheel, and a future setuptools will not build it.
 RUN echo "setuptools<78" > /tmp/limit.txt \

@@ -11,16 +11,16 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SECOND 1000000000L
+constexpr long SECOND = 1'000'000'000;
 
 static volatile const long *moved;
 
-__attribute__((constructor)) static void start(void) {
+[[gnu::constructor]] static void start() {
     const char *path = getenv("CLOCK_FILE");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file < 0)
         abort();
-    moved = mmap(NULL, 3 * sizeof *moved, PROT_READ, MAP_SHARED, file, 0);
+    moved = mmap(nullptr, 3 * sizeof *moved, PROT_READ, MAP_SHARED, file, 0);
     close(file);
 }
 
@@ -81,9 +81,8 @@ int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, co
     return pthread_cond_clockwait(condition, mutex, clock, &unmoved);
 }
 
-int gettimeofday(struct timeval *restrict now, void *restrict zone) {
+int gettimeofday(struct timeval *restrict now, void *restrict) {
     struct timespec precise;
-    (void)zone;
     if (clock_gettime(CLOCK_REALTIME, &precise))
         return -1;
     now->tv_sec = precise.tv_sec;

@@ -21,7 +21,7 @@ class Clocks:
 
     def __init__(self, nodes: list[Node], directory: Path) -> None:
         library = directory / "clock.so"
-        subprocess.run(["gcc", "-shared", "-fPIC", "-O1", "-o", library, SOURCE, "-ldl"], check=True)
+        subprocess.run(["gcc", "-std=gnu23", "-shared", "-fPIC", "-O1", "-o", library, SOURCE, "-ldl"], check=True)
         self._files = {node.name: directory / f"{node.name}.clock" for node in nodes}
         for node in nodes:
             self._files[node.name].write_bytes(struct.pack("3l", 0, 0, 0))

@@ -1,4 +1,4 @@
-FROM python:3.13-slim
+FROM python:3.14-slim
 ENV PYTHONUNBUFFERED=1
 COPY --from=flyio/litefs:0.5.14 /usr/local/bin/litefs /usr/local/bin/
 RUN apt-get update && apt-get install --yes --no-install-recommends fuse3 git tzdata-legacy

@@ -29,7 +29,7 @@ GO_MODULE = Path(__file__).with_name("go")
 PACKAGE = "github.com/superfly/litefs/cmd/litefs"
 
 _COMMIT = "a51e72d84eeb96ad210ef407230161192120ab96"  # of the tag VERSION
-_OLDEST_GO = (1, 21)  # LiteFS's go.mod
+_OLDEST_GO = (1, 27)  # as in go/go.mod
 _PROGRESS_INTERVAL = 5.0  # seconds
 _PR_SET_PDEATHSIG = 1
 

@@ -15,7 +15,7 @@ import dns.query
 import dns.rcode
 import dns.tsig
 import dns.update
-from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 
 from litefs_django.deploy.errors import DeployError, ProviderError
@@ -34,14 +34,14 @@ _UNSUITABLE = {
 def check_options(provider: str, options: Mapping[str, str], env_file: str) -> None:
     """Raise DeployError for an unknown provider or option. Sends no request."""
     place = f'LITEFS_DEPLOY["DNS"]: {provider!r}'
-    providers = find_providers()
+    providers = set(find_providers())
     if provider in _UNSUITABLE:
         raise DeployError(f"{place} {_UNSUITABLE[provider]}. Move the domain's DNS to another provider.")
-    if provider not in providers.keys() - {"auto", "localzone"}:  # these two guess a provider, and edit a file
-        near = get_close_matches(provider, providers.keys() - {provider}, n=1, cutoff=0.75)
+    if provider not in providers - {"auto", "localzone"}:  # these two guess a provider, and edit a file
+        near = get_close_matches(provider, providers - {provider}, n=1, cutoff=0.75)
         hint = f"Did you mean {near[0]!r}?" if near else 'Use a name like "cloudflare", "hetzner" or "ddns" (RFC 2136).'
         raise DeployError(f"{place} is not a provider of dns-lexicon. {hint}")
-    if not providers[provider]:
+    if find_missing_extras(provider):
         raise DeployError(f'{place} needs more packages. Run: pip install "dns-lexicon[{provider}]"')
     parser = ArgumentParser(add_help=False)
     load_provider_module(provider).Provider.configure_parser(parser)
@@ -193,7 +193,7 @@ class Hetzner(Domain):
 
 
 class NameServer(BaseDomain):
-    """Sends updates (RFC 2136) in the place of Lexicon's "ddns", which in 3.25 cannot list and ignores refusals."""
+    """Sends updates (RFC 2136) in the place of Lexicon's "ddns", which in 3.28 cannot list and ignores refusals."""
 
     supports_bare_domain = True
     replaces_at_once = True

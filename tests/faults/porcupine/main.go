@@ -30,8 +30,8 @@ type operation struct {
 }
 
 var register = porcupine.Model{
-	Init: func() interface{} { return 0 },
-	Step: func(state, input, _ interface{}) (bool, interface{}) {
+	Init: func() any { return 0 },
+	Step: func(state, input, _ any) (bool, any) {
 		done := input.(operation)
 		isPossible := done.Outcome != "ok" || done.Read == state.(int)
 		if done.Write != nil {

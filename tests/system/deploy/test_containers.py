@@ -55,7 +55,7 @@ def commands(after: str) -> str:
 
 
 def python_image(target: Path) -> None:
-    """Write a stand-in for python:3.13-slim, whose pip uses the mirror."""
+    """Write a stand-in for python:3.14-slim. It has Debian 13's Python, whose pip uses the mirror."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         root = Path(directory) / "root"
         keyring = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
@@ -88,7 +88,7 @@ def docker(can_boot: None) -> Iterator[Machines]:
         wheels = built_today("docker", metadata.requires("litefs-django"), download_wheels)
         shutil.copytree(wheels, mirror, dirs_exist_ok=True)
         (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
-        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim-fuse3.tar", python_image))
+        (mirror / "python.tar").symlink_to(built_once("python-slim-fuse3.tar", python_image))
         (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")
         machines.start_on_computer([sys.executable, "-m", "http.server", "-b", COMPUTER, "-d", mirror, "8080"], "log")
         machines.boot(1)
@@ -97,7 +97,7 @@ def docker(can_boot: None) -> Iterator[Machines]:
             1,
             f"""apt-get update; apt-get install -y curl docker.io iptables openssl
             curl -sf {MIRROR}/compose | install -D /dev/stdin /usr/local/lib/docker/cli-plugins/docker-compose
-            curl -sf {MIRROR}/python.tar | docker import -c 'ENV {variables}' - python:3.13-slim""",
+            curl -sf {MIRROR}/python.tar | docker import -c 'ENV {variables}' - python:3.14-slim""",
         )
         yield machines
         print(machines.ssh(1, "docker ps -a; for id in $(docker ps -aq); do docker logs --tail 25 $id; done").stdout)

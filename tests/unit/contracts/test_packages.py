@@ -19,7 +19,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.core.files.uploadedfile import TemporaryUploadedFile
 from huey import MemoryHuey
-from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 from prometheus_client import Counter, mmap_dict, values
 
@@ -54,7 +54,8 @@ def test_the_requests_of_lexicon(method: str, argument: str) -> None:
 
 @covers("Provider._hetzner_impl", "Provider._rrset_url", "Provider._wait_for_action")
 def test_the_actions_of_hetzner() -> None:
-    assert find_providers()["hetzner"] is True
+    assert "hetzner" in find_providers()
+    assert find_missing_extras("hetzner") == []
     api = dns_provider("hetzner")._hetzner_impl
     with patch.object(api, "_request", side_effect=AssertionError):
         assert api._rrset_url("www.shop.test", "A").endswith("/rrsets/www/A")
