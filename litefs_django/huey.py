@@ -103,7 +103,7 @@ class DatabaseStorage(SqliteStorage):
         """Close the connection. Huey calls this before it forks, because processes must not share one."""
         connection.close()
 
-    def reserve(self) -> tuple[bytes | None, int | None]:
+    def reserve_next(self) -> tuple[bytes | None, int | None]:
         """Return the next task and its id in the schedule."""
         if not self.enqueued_items(limit=1):
             return None, None
@@ -256,13 +256,19 @@ class DatabaseHuey(huey.Huey):
 
     def dequeue(self) -> Task | None:
         """Return the next task. Interrupted ones come first, and raise TaskInterrupted in place of their function."""
-        data, receipt = (None, None) if self.immediate else self.storage.reserve_interrupted()
-        if data is None:
+        if self.immediate:
             return super().dequeue()
+        # Huey's own dequeue() calls reserve(), whose result differs between its versions.
+        data, receipt = self.storage.reserve_interrupted()
+        was_interrupted = data is not None
+        if not was_interrupted:
+            data, receipt = self.storage.reserve_next()
+        if data is None:
+            return None
         task = self.deserialize_task(data)
         task.receipt = receipt
         # A task whose time has not come was interrupted on its way into the schedule.
-        if self.ready_to_run(task):
+        if was_interrupted and self.ready_to_run(task):
             task.has_begun = True
             task.expires_resolved = None  # Huey would drop the task without an error
             task.execute = partial(_fail, task)
