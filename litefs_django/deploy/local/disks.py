@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.isolation.project_copy import copy_project
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC, below_static
 
@@ -71,7 +72,7 @@ class Disk:
     def create(self, directories: Iterable[Path]) -> None:
         """Create the node's copies of these directories, which it cannot do in its read-only copy of their parents."""
         for copy in map(self.copy_of, directories):
-            if copy.resolve().is_relative_to(self.root) and not copy.exists():  # a link may lead to the real files
+            if copy.resolve().is_relative_to(self.root) and not exists(copy):  # a link may lead to the real files
                 copy.mkdir(parents=True)
 
     def link_static(self, project: Path, shared: Iterable[str]) -> None:

@@ -16,6 +16,7 @@ from django.db import OperationalError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
@@ -120,7 +121,7 @@ def databases_with_tables() -> list[str]:
 
 def drop_tables() -> None:
     """Empty the databases, which a refused first deploy has filled."""
-    if layout.GENERATION.exists():
+    if exists(layout.GENERATION):
         raise DeployError("A release has served these databases.")
     for alias in databases_with_tables():
         with connections[alias].schema_editor() as editor, connections[alias].cursor() as cursor:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 
+from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -212,7 +213,7 @@ def _find_celery_app(project: Project) -> tuple[str, Any] | None:
     packages |= {path.parent.name: path.parent for path in project.directory.glob("src/*/__init__.py")}
     for package, directory in packages.items():
         for name in _CELERY_MODULES:
-            if (directory / f"{name}.py").exists():
+            if exists(directory / f"{name}.py"):
                 with suppress(Exception):  # the worker reports it
                     import_module(f"{package}.{name}")
     celery = sys.modules.get("celery")

@@ -222,7 +222,8 @@ def test_apt_runs_only_for_a_missing_package(machine: Machine, site: Path, wante
         "Package: removed\nStatus: deinstall ok config-files\nProvides: old-name",
     ]
     status = "".join(f"{each}\nVersion: 1\nArchitecture: all\nMaintainer: a\nDescription: a\n\n" for each in packages)
-    stubs = f"export DPKG_ADMINDIR={root}; update_package_lists() {{ echo apt; }}; quietly() {{ :; }}; sync_disks() {{ :; }}"
+    stubs = f"export DPKG_ADMINDIR={root}; update_package_lists() {{ echo apt; }}; quietly() {{ :; }}; "
+    stubs += "sync_disks() { :; }"
     write(root, {"status": status, "machine.sh": (root / "machine.sh").read_text() + stubs})
     assert ("apt" in machine.ask("install_packages", *wanted.split())) == is_missing
 
