@@ -36,7 +36,7 @@ def test_refusals(project: Project, machines: Machines) -> None:
     known_hosts.write_text(keys)
 
     project.write("pyproject.toml", '[project]\nrequires-python = ">=3.14"\n')
-    assert "has Python 3.13, but requires-python in pyproject.toml needs 3.14" in refusal()
+    assert "has Python 3.13, but pyproject.toml requires 3.14" in refusal()
     (project.path / "pyproject.toml").unlink()
 
     machines.run(1, "systemd-run --unit=other --socket-property=ListenStream=443 sleep inf")
