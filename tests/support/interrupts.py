@@ -73,6 +73,9 @@ class Interrupter:
         return self._trace if frame.f_code.co_filename.startswith(_PACKAGE) else None
 
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
+        # Since Python 3.15, no signal is handled between `__enter__` and its block.
+        if event == "c_return" and function.__name__ == "__enter__" and sys.version_info >= (3, 15):
+            return
         # The traceback keeps this frame, and a method would keep its object, such as a cursor with a lock. A signal
         # handler gets no such reference.
         del function

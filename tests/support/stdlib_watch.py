@@ -44,6 +44,8 @@ def changes() -> list[str]:
         new = dict(vars(owner))
         for name in (old.keys() | new.keys()) - _CACHES:
             value = new.get(name, _MISSING)
+            if type(old.get(name)).__name__ == "lazy_import":  # Python 3.15 replaces it at its first use
+                continue
             if value is not old.get(name, _MISSING) and not _is_own_state(owner, name, value, is_new=name not in old):
                 found.append(f"{owner_name}.{name}")
     return sorted(found + _audit_hooks)

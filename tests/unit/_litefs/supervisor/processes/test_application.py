@@ -85,7 +85,8 @@ def test_other_servers_get_it_if_they_have_workers(name: str, has_handler: bool,
 @pytest.mark.parametrize(("caught", "count"), [("HUP QUIT", 1), ("HUP", 0)])
 def test_uwsgi_gets_it_if_it_has_a_master(tmp_path: Path, caught: str, count: int) -> None:
     program = shutil.copy("/bin/sh", tmp_path / "uwsgi")
-    with started([str(program), "-c", f"trap : {caught}; echo; read line"]) as server:
+    # A shell cannot catch a signal that it has inherited as ignored, as under nohup.
+    with started(["env", "--default-signal", str(program), "-c", f"trap : {caught}; echo; read line"]) as server:
         assert count_signals(server, ["web1", "web2"]) == [0, count]
 
 
