@@ -45,7 +45,8 @@ before = {name: dict(vars(each)) for name, each in owners.items()}
 stand_ins.StandIns(rules.Isolation(pathlib.Path(sys.argv[1])), is_confined=False).install()
 for owner, old in before.items():
     for name, value in vars(owners[owner]).items():
-        if value is not old.get(name) and callable(value):
+        is_lazy = type(old.get(name)).__name__ == "lazy_import"
+        if value is not old.get(name) and callable(value) and not is_lazy:
             print(f"{owner}.{name}")
 """
 
