@@ -147,7 +147,7 @@ def test_upgrade_with_all_nodes_stopped(project: Project, machines: Machines) ->
     plan = project.deploy("--dry-run")
     assert "Migrations: guestbook.0002_stars." in plan
     assert "the deploy stops all nodes" in plan
-    assert "A deploy upgrades it." in project.deploy("status")
+    assert "A deploy upgrades it." in project.deploy("status", code=1)  # only web2 has the note
     assert "too old for this command" in project.deploy("restart", "web1", code=1)
 
     with visitors(machines, *numbers):
