@@ -171,6 +171,7 @@ def test_a_site_with_tasks_and_files_needs_no_line(local: Local) -> None:
     assert "The nodes assume these settings" in local.output
 
 
+@pytest.mark.exhaustive
 def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
     urls = """
         from django.conf import settings

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import Project, request
@@ -52,6 +54,7 @@ def change(machines: Machines, number: int, entry: str, text: str) -> str:
     return url
 
 
+@pytest.mark.exhaustive
 def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines: Machines) -> None:
     machines.preinstall()
     machines.boot(*ALL)
