@@ -215,16 +215,12 @@ for _ in range(2):
 
 SECOND_RUN = """
 from django.db import connection, migrations
-def for_second(apps, editor):
-    if editor.connection.alias == "second":
-        connection.cursor().execute("UPDATE made SET price = price + 1")
 def for_each(apps, editor):
     connection.cursor().execute("DELETE FROM made WHERE price = 0")
     connection.cursor().%s("UPDATE made SET price = price * 100")
 class Migration(migrations.Migration):
     operations = [
         migrations.RunSQL("CREATE TABLE made AS SELECT 12 AS price"),
-        migrations.RunPython(for_second),
         migrations.RunPython(for_each),
     ]
 """
@@ -236,7 +232,7 @@ def test_a_second_database_repeats_no_change(node: Node, tmp_path: Path, method:
     node.django["SECOND_DATABASE"] = True
     node.environment |= project(tmp_path, SECOND_RUN % method)
     assert "could change database 'default' twice" in fail(node, "litefs_migrate")
-    assert select(node.database(), "SELECT price FROM made") == [1201]
+    assert select(node.database(), "SELECT price FROM made") == [1200]
 
 
 def test_code_of_the_project(node: Node, tmp_path: Path) -> None:

@@ -6,12 +6,14 @@ import json
 import re
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
+from litefs_django.db.job_claims import MAX_SKEW
 from tests.support.machine import ROOT, wait_until
 from tests.system.deploy.machines import Machines, address
 from tests.system.deploy.project import (
@@ -397,6 +399,7 @@ def report_failures(project: Project, machines: Machines) -> None:
     wait_until(lambda: received(machines, "beat/hunter2"), "the heartbeat has arrived")
     failed = primary(machines)
     assert not run_scheduled(machines, failed)
+    same_run_until = time.monotonic() + MAX_SKEW  # an earlier start on another node would be skipped
     other = failed % 3 + 1
     machines.run(failed, "systemctl stop caddy")
     wait_until(lambda: request(machines, other, text="moved")[0] == 200, "another machine has taken the role")
@@ -417,6 +420,7 @@ def report_failures(project: Project, machines: Machines) -> None:
     assert f"- web{other}: This computer cannot connect to port 443 of {address(other)}" in output
     machines.run(failed, "systemctl start caddy")
     machines.run(other, "nft delete table ip t")
+    time.sleep(max(0, same_run_until - time.monotonic()))
     leader = primary(machines)
     for number in sorted((1, 2, 3), key=lambda number: number != leader):
         machines.run(number, "touch /var/tmp/works")

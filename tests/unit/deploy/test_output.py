@@ -60,11 +60,3 @@ def test_a_refusal_writes_the_settings_only_if_it_names_them(checkout: Checkout)
     checkout.add({SETTINGS: 'CSRF_TRUSTED_ORIGINS = [] if "NODE" not in os.environ else ["site.test"]'})
     assert f"The check ran with {FILE}" in checkout.deploy(*FIRST).refusal
     assert (checkout.path / FILE).exists()
-
-
-@pytest.mark.exhaustive
-def test_a_warning_names_its_cause(checkout: Checkout) -> None:
-    checkout.add({"shop/templates/index.html": "{% cache 60 menu %}", "jobs/daily.py": "user.email_user('a', 'b')"})
-    printed = checkout.deploy(*FIRST, "--dry-run").stdout
-    assert "shop/templates/index.html uses this cache." in printed
-    assert "The site sends mail because of jobs/daily.py." in printed

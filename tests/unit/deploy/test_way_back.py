@@ -243,7 +243,7 @@ def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite
     shop.migrate()
     file.unlink()
     shop.write("shop.0002_stars", STARS, "shop.0001")
-    untried = REHEARSE.replace("site.is_migrated = True", "return")
+    untried = REHEARSE.replace("site.is_migrated = True", "site.is_migrated = False; return")
     assert json.loads(shop.run(untried).stdout)["lost_columns"] == ["shop_item.note"]
 
 
