@@ -44,9 +44,8 @@ def changes() -> list[str]:
         new = dict(vars(owner))
         for name in (old.keys() | new.keys()) - _CACHES:
             value = new.get(name, _MISSING)
-            if type(old.get(name)).__name__ == "lazy_import":  # Python 3.15 replaces it at its first use
-                continue
-            if value is not old.get(name, _MISSING) and not _is_own_state(owner, name, value, is_new=name not in old):
+            previous = old.get(name, _MISSING)
+            if value is not previous and not _is_own_state(owner, name, value, previous):
                 found.append(f"{owner_name}.{name}")
     return sorted(found + _audit_hooks)
 
@@ -84,12 +83,14 @@ def _settings() -> dict[str, object]:
     }
 
 
-def _is_own_state(owner: Any, name: str, value: object, *, is_new: bool) -> bool:
+def _is_own_state(owner: Any, name: str, value: object, previous: object) -> bool:
     """Return True for a value of the standard library that a module assigns itself: a counter, or a lazy import."""
     origin = getattr(value, "__module__", None) or type(value).__module__
     if not isinstance(owner, ModuleType) or not _is_standard(origin):
         return False
-    if is_new and "__getattr__" in vars(owner):
+    if type(previous).__name__ == "lazy_import":  # since Python 3.15
+        return True
+    if previous is _MISSING and "__getattr__" in vars(owner):
         return True
     try:
         source = inspect.getsource(owner)

@@ -45,8 +45,10 @@ before = {name: dict(vars(each)) for name, each in owners.items()}
 stand_ins.StandIns(rules.Isolation(pathlib.Path(sys.argv[1])), is_confined=False).install()
 for owner, old in before.items():
     for name, value in vars(owners[owner]).items():
-        is_lazy = type(old.get(name)).__name__ == "lazy_import"
-        if value is not old.get(name) and callable(value) and not is_lazy:
+        previous = old.get(name)
+        if value is not previous and type(previous).__name__ == "lazy_import":
+            previous = previous.resolve()
+        if value is not previous and callable(value):
             print(f"{owner}.{name}")
 """
 
