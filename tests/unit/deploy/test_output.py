@@ -60,3 +60,12 @@ def test_a_refusal_writes_the_settings_only_if_it_names_them(checkout: Checkout)
     checkout.add({SETTINGS: 'CSRF_TRUSTED_ORIGINS = [] if "NODE" not in os.environ else ["site.test"]'})
     assert f"The check ran with {FILE}" in checkout.deploy(*FIRST).refusal
     assert (checkout.path / FILE).exists()
+
+
+@pytest.mark.exhaustive
+def test_a_warning_names_its_cause(checkout: Checkout) -> None:
+    checkout.add({"shop/jobs.py": "from django.core.cache import cache\nfrom django.core.mail import send_mail"})
+    checkout.add({"shop/urls.py": "import shop.jobs\nurlpatterns = []"})
+    printed = checkout.deploy(*FIRST, "--dry-run").stdout
+    assert "shop.jobs uses this cache." in printed
+    assert "The site sends mail because of shop.jobs." in printed
