@@ -72,6 +72,9 @@ class Watchdog:
         # gunicorn aborts a worker whose main thread hangs. faulthandler then prints the stacks, if stderr is open.
         with suppress(OSError, ValueError, RuntimeError):
             faulthandler.enable(sys.__stderr__ or 2)
+        if self._settings is not None:
+            # From now on, the supervisor knows that this server records its progress.
+            overload.record_progress(self._settings.run_path)
         Loop("watchdog", self.check, _INTERVAL).start()
 
     def check(self) -> None:

@@ -243,7 +243,9 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
             before, value = value, counters.value()
             assert value - before in {ON_PRIMARY[work], ON_PRIMARY[work] if has_returned else 0}
             assert request.has_written or value == before, "the request could run again"
-            assert not unfinished_requests.are_partly_saved(counters.cluster.primary.run_path)
+            assert not unfinished_requests.has_running(
+                counters.cluster.primary.run_path, unfinished_requests.Kind.PARTLY_SAVED
+            )
     assert interrupter.count > 5
 
 

@@ -96,7 +96,8 @@ def hang_server(play: Round, node: Node, *, after_commit: bool = False) -> None:
             is_writing = any(
                 find_holder(path(node.run_path, DATABASE)) for path in (writer_lock_path, commit_lock_path)
             )
-            if is_writing or unfinished_requests.are_partly_saved(node.run_path) != after_commit:
+            has_committed = unfinished_requests.has_running(node.run_path, unfinished_requests.Kind.PARTLY_SAVED)
+            if is_writing or has_committed != after_commit:
                 return False
             play.repairs.push(stack.pop_all())
             return True

@@ -29,7 +29,7 @@ def test_requests_count_until_the_last_one_ends(gate: Gate, tmp_path: Path, kind
         with closing(RunningRequest(tmp_path)) as second:
             second.count_as(kind)
         assert list(filter(gate.has_running, Kind)) == [kind]
-        assert unfinished_requests.are_partly_saved(tmp_path) == (kind is Kind.PARTLY_SAVED)
+        assert unfinished_requests.has_running(tmp_path, Kind.PARTLY_SAVED) == (kind is Kind.PARTLY_SAVED)
     assert not gate.has_running(kind)
 
 
@@ -52,7 +52,7 @@ def test_a_child_of_a_view_does_not_keep_it_running(gate: Gate, tmp_path: Path) 
 
 
 def test_a_missing_file(tmp_path: Path) -> None:
-    assert not unfinished_requests.are_partly_saved(tmp_path)
+    assert not unfinished_requests.has_running(tmp_path, Kind.PARTLY_SAVED)
 
 
 def test_an_interrupted_end_closes_the_file_once(gate: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

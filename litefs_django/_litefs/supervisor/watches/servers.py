@@ -7,9 +7,11 @@ import math
 import os
 import threading
 import time
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from functools import partial
 from http.client import HTTPException
 
 from litefs_django._litefs import overload, unfinished_requests
@@ -21,12 +23,16 @@ from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProc
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.system.file_lock import find_holder, is_migrating, writer_lock_path
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.unfinished_requests import Kind
 
 logger = logging.getLogger(__name__)
 
 # Seconds.
 TIMEOUT = 8.0  # without an answer, after which a server fails
+TIMEOUT_OF_HANG = 3.5  # the same if the server cannot just be busy
 TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
 START_TIME = 30.0  # for a server to load the project
 RELOAD_TIME = 60.0
@@ -114,16 +120,22 @@ class ServerProbe(Watch):
 
     def check(self) -> None:
         began = time.monotonic()
-        outcome = self._ask("liveness", TIMEOUT)
+        outcome = self._ask_for_liveness(began)
         if outcome.status is not None:
             self._on_answer(outcome.status)
             return
+        self._loop.interval = max(0.0, began + _RETRY_INTERVAL - time.monotonic())
+        self._on_silence(outcome, self._begin_failure(began))
+
+    def _ask_for_liveness(self, began: float) -> Outcome:
+        return self._ask("liveness", TIMEOUT)
+
+    def _begin_failure(self, began: float) -> float:
+        """Begin a failure at this time, unless there is one. Return its seconds."""
         with self._lock:
             if self.failing_since is None:
                 self.failing_since = began
-            silent_for = time.monotonic() - self.failing_since
-        self._loop.interval = max(0.0, began + _RETRY_INTERVAL - time.monotonic())
-        self._on_silence(outcome, silent_for)
+            return time.monotonic() - self.failing_since
 
     def _on_answer(self, status: int) -> None:
         self._loop.interval = _INTERVAL
@@ -148,8 +160,8 @@ class ServerProbe(Watch):
                 self.clock = outcome.clock
         return outcome
 
-    def _update_fault(self, outcome: Outcome, silent_for: float) -> None:
-        if silent_for >= TIMEOUT:
+    def _update_fault(self, outcome: Outcome, silent_for: float, timeout: float = TIMEOUT) -> None:
+        if silent_for >= timeout:
             with self._lock:
                 self.fault = f"has not answered for {silent_for:.0f} s ({outcome.error})"
 
@@ -206,6 +218,35 @@ class OwnServerProbe(ServerProbe):
         if self._litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
             super().check()
 
+    def _ask_for_liveness(self, began: float) -> Outcome:
+        """Wait as long as a busy server may need. But let a server that surely hangs fail sooner."""
+        answer = run_in_thread(partial(self._ask, "liveness", TIMEOUT))
+        timeout = TIMEOUT_OF_HANG
+        while not wait([answer], timeout).done:
+            if self._surely_hangs():
+                self._judge(Outcome(error="timed out"), self._begin_failure(began), TIMEOUT_OF_HANG)
+            timeout = activity.INTERVAL
+        outcome = answer.result()
+        if outcome.status is not None:
+            # The answer may have come just before the failure began.
+            self._end_failure()
+        return outcome
+
+    def _surely_hangs(self) -> bool:
+        """Return True if neither a queue nor a slow view explains why the server has not answered for seconds."""
+        server = self._app.application
+        if server is None:
+            return False
+        if activity.is_stopped(server.pid):
+            return True
+        run_path = self._config.run_path
+        # Only this package's workers record their progress, and they let health checks skip the queue.
+        has_own_workers = overload.has_made_progress(run_path, time.monotonic() - server.start_time)
+        if not has_own_workers or overload.has_made_progress(run_path, TIMEOUT_OF_HANG):
+            return False
+        # A slow write can block an event loop, and a handover would interrupt it.
+        return not unfinished_requests.has_running(run_path, Kind.WRITE)
+
     def _on_answer(self, status: int) -> None:
         is_first_answer = self._answered_at == -math.inf
         if status == 404 and is_first_answer:
@@ -218,20 +259,23 @@ class OwnServerProbe(ServerProbe):
         self._loop.interval = _PRIMARY_INTERVAL
 
     def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
-        config = self._config
-        now = time.monotonic()
         with self._lock:
             # Complaints count only for a server that answers here.
             self._complaints = None
-        if outcome.has_timed_out and overload.has_made_progress(config.run_path, TIMEOUT):
+        if outcome.has_timed_out and overload.has_made_progress(self._config.run_path, TIMEOUT):
             # The server is only busy. Another primary would get the same load.
             self._end_failure()
             return
+        self._judge(outcome, silent_for, TIMEOUT)
+
+    def _judge(self, outcome: Outcome, silent_for: float, timeout: float) -> None:
+        config = self._config
+        now = time.monotonic()
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
         # Set the excuse first: a fault without one starts a handover.
         self.is_excused = self._has_harmless_cause(silent_for, now)
-        self._update_fault(outcome, silent_for)
+        self._update_fault(outcome, silent_for, timeout)
 
     def _has_harmless_cause(self, silent_for: float, now: float) -> bool:
         """Return True if the server is silent for a reason for which the node should keep the role."""
@@ -244,7 +288,8 @@ class OwnServerProbe(ServerProbe):
         if is_starting or is_reloading:
             return True
         # After a switchover, a request that has committed a part of its changes could not continue.
-        if silent_for < TIMEOUT_OF_UNFINISHED and unfinished_requests.are_partly_saved(self._config.run_path):
+        may_finish = silent_for < TIMEOUT_OF_UNFINISHED and not activity.is_stopped(server.pid)
+        if may_finish and unfinished_requests.has_running(self._config.run_path, Kind.PARTLY_SAVED):
             return True
         # All threads of the server may be waiting for that write.
         return self._is_other_process_writing(server.pid)

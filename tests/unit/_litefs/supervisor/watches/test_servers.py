@@ -6,6 +6,7 @@ import math
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -15,9 +16,11 @@ import pytest
 
 from litefs_django._litefs import overload, unfinished_requests
 from litefs_django._litefs.supervisor.reports import Reports
-from litefs_django._litefs.supervisor.watches import servers
+from litefs_django._litefs.supervisor.watches import activity, servers
 from litefs_django._litefs.system.file_lock import FileLock, migration_lock_path, writer_lock_path
+from litefs_django._litefs.unfinished_requests import Kind
 from tests.support.local_server import LocalServer
+from tests.support.machine import wait_until
 
 
 class Server(LocalServer):
@@ -144,3 +147,49 @@ def test_a_server_that_completes_requests_is_only_busy(
     assert server.seconds_until_handover() == seconds
     os.utime(tmp_path / overload.DIRECTORY / "progress", (0, 0))
     assert server.seconds_until_handover() is not None
+
+
+@pytest.mark.parametrize(
+    ("is_stopped", "last_progress", "running", "fails_early"),
+    [
+        (True, None, Kind.PARTLY_SAVED, True),
+        (False, 60, Kind.PAGE, True),
+        (False, 60, Kind.WRITE, False),
+        (False, 0, Kind.PAGE, False),
+        (False, None, Kind.PAGE, False),
+    ],
+    ids=["stopped", "our worker hangs", "it may be in a slow write", "it is busy", "another server may be busy"],
+)
+def test_only_a_server_that_surely_hangs_fails_early(
+    server: Server,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_stopped: bool,
+    last_progress: int | None,
+    running: Kind,
+    fails_early: bool,
+) -> None:
+    monkeypatch.setattr(activity, "is_stopped", lambda pid: is_stopped)
+    if last_progress is not None:
+        (tmp_path / overload.DIRECTORY).mkdir()
+        overload.record_progress(tmp_path)
+        os.utime(tmp_path / overload.DIRECTORY / "progress", (0, time.time() - last_progress))
+    has_failed = []
+
+    def wait(futures: list[Future[servers.Outcome]], timeout: float) -> Mock:
+        """The answer comes after 5 s."""
+        has_failed.append(bool(server.probe.fault) and not server.probe.is_excused)
+        server.now += timeout
+        return Mock(done=server.now >= 1005 and futures[0].result())
+
+    def ask(check: str, timeout: float) -> servers.Outcome:
+        wait_until(lambda: server.now >= 1005, "the server answers")
+        return servers.Outcome(status=200)
+
+    monkeypatch.setattr(servers, "wait", wait)
+    monkeypatch.setattr(server.probe._client, "ask", ask)
+    with closing(unfinished_requests.RunningRequest(tmp_path)) as request:
+        request.count_as(running)
+        server.probe.check()
+    assert has_failed[:2] == [False, fails_early]
+    assert not server.probe.fault
