@@ -27,7 +27,7 @@ import psutil
 
 from litefs_django._litefs.diagnosis.results import RoleReason
 from tests.faults.actions import without_power, write_megabytes
-from tests.faults.rounds import LEASE_TTL
+from tests.faults.rounds import RENEWAL_INTERVAL
 from tests.support.applications import web_server
 from tests.support.cluster import Cluster
 from tests.support.machine import fuse_problem, wait_until
@@ -152,9 +152,9 @@ def failovers() -> Iterator[Figure]:
             for number in range(ROUNDS):
                 cluster.wait_voting()
                 _wait_for_standbys(cluster)
-                times.append(_fail_over(cluster, LEASE_TTL / 2 * (number + 0.5) / ROUNDS))
+                times.append(_fail_over(cluster, RENEWAL_INTERVAL * (number + 0.5) / ROUNDS))
         for name, value in (("median", median(times)), ("longest", max(times))):
-            yield f"{layout}: failover beyond LEASE_TTL, {name}", 1000 * (value - LEASE_TTL), "ms", "A to C", trip
+            yield f"{layout}: failover, {name}", 1000 * value, "ms", "A to C", trip
 
 
 def _wait_for_standbys(cluster: Cluster) -> None:

@@ -31,7 +31,8 @@ HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128, "WRITES"
 THREADS = 8  # of a server, at most
 TRANSACTIONS = ("autocommit", "atomic", "read-first", "savepoints")  # of project/visits.py
 # Seconds.
-LEASE_TTL = 3.0  # the default
+LEASE_TTL = 3.0  # the longest lease by default
+RENEWAL_INTERVAL = 0.25  # by default
 SETTLING = 5.0  # within which a repaired cluster must work again
 PAUSE = 1.5  # at most between two requests of a visitor
 HOLD = (0.5, 4.0)  # for which a transaction stays open

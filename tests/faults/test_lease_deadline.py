@@ -9,6 +9,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.plain import write
+from tests.support.verdicts import check_duration
 
 TTL = 3.0
 INSERT = "INSERT INTO cluster_tag (name) VALUES ('new')"
@@ -36,6 +37,19 @@ def test_each_primary_renews_the_same_session(expiring: Cluster) -> None:
             assert (state["lease"]["node"], state["lease"]["grant"], state["grants"]) == (node.name, grant, grant)
         write(node, INSERT)
         expiring.wait_equal()
+
+
+def test_the_default_lease_is_short_but_outlasts_a_pause(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster()
+    primary = cluster.primary
+    lease = primary.lease_status()["state"]["lease"]
+    cluster.wait_for(lambda: primary.lease_deadline() < now() + 1.3, "the lease is short")
+    with primary.paused("all"):
+        began = now()
+        time.sleep(0.45)
+    check_duration(now() - began, below=0.55)
+    cluster.wait_for(lambda: primary.lease_deadline() > now() + 1.5, "the lease is longer")
+    assert primary.lease_status()["state"]["lease"]["grant"] == lease["grant"]
 
 
 def test_no_node_takes_over_before_the_deadline(expiring: Cluster) -> None:

@@ -25,6 +25,9 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
         if section:
             found |= {f'LITEFS{path}["{key}"]': text for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}
+    if settings.shortest_lease != settings.lease_ttl:
+        # A LEASE_TTL of 3 differs from the default only in this.
+        found["the shortest lease"] = str(settings.shortest_lease)
     # Only the names, because a deployed site's paths lead through its release.
     found['LITEFS["SHARED_DIRECTORIES"]'] = ", ".join(name for name, _ in settings.shared_directories) or "none"
     return found | {f'DATABASES["{database.alias}"]["NAME"]': database.name for database in settings.databases}

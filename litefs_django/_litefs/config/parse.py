@@ -66,6 +66,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         databases=_read_databases(databases, found["mount_path"], problems),
         metrics=metrics,
         alerts=alerts,
+        is_lease_ttl_set=isinstance(raw, Mapping) and raw.get("LEASE_TTL") is not None,
         is_max_waiting_requests_set=isinstance(raw, Mapping) and raw.get("MAX_WAITING_REQUESTS") is not None,
         **found,
     )

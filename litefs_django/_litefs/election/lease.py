@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -43,7 +44,7 @@ from litefs_django._litefs.raft.rules.state import (
     TakeOver,
     UpdateInSync,
 )
-from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
+from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY, RenewalLength
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,8 @@ logger = logging.getLogger(__name__)
 _SESSIONS = 1000
 # If a Raft command takes more seconds than this, renew once more between LiteFS's requests, in case of packet loss.
 _SLOW_COMMIT = 0.05
+# Seconds between two attempts to renew. The shortest lease leaves little more than half a second for all of them.
+_RENEWAL_RETRY = 0.01
 
 
 class Outcome(Enum):
@@ -68,10 +71,14 @@ class Outcome(Enum):
 
 @dataclass(slots=True)
 class LocalLease:
-    """The lease of this node's LiteFS. It may acknowledge writes until `deadline` (CLOCK_BOOTTIME, seconds)."""
+    """The lease of this node's LiteFS. It may acknowledge writes until `deadline` (CLOCK_BOOTTIME, seconds).
+
+    `proposed` is the time at which the last confirmed command for it was proposed.
+    """
 
     session: str
     grant: int
+    proposed: float
     deadline: float
 
 
@@ -87,6 +94,7 @@ class LeaseService:
     cut_replication: Callable[[str], None]  # called with the last holder when the holder changes
     read_confirmed: Callable[[], Positions | None] = lambda: None  # by all standbys; None without SYNCHRONOUS_MODE
     on_grant: Callable[[int], None] = lambda grant: None  # gets this node's grant, or 0, before each `publish_deadline`
+    inherited_deadline: float = math.inf  # the last one that an earlier lease process has published
 
     def __post_init__(self) -> None:
         # The last confirmed lease, until `on_change` finds that it has ended, and clears its deadline.
@@ -98,6 +106,7 @@ class LeaseService:
         self._acquiring: set[str] = set()  # the acquiring sessions
         self._releasing: int | None = None  # the last grant for which `_release_until_known` was started
         self._proposed_records: list[tuple[int, InSync]] = []  # with the grant in which they were proposed
+        self._length = RenewalLength(self.member.shortest_times, self.member.times)
         self._tasks = BackgroundTasks()
 
     @property
@@ -258,8 +267,8 @@ class LeaseService:
         if session in self._ended or not result.is_done or result.state.lease is None:
             return Outcome.REFUSED
         grant = result.state.lease.grant
-        self._hold(LocalLease(session, grant, proposed + self.member.times.ttl))
-        # LiteFS first renews TTL/2 after this answer: too late to confirm that in time if the grant took long.
+        self._hold(LocalLease(session, grant, proposed, proposed + self.member.times.ttl))
+        # LiteFS first renews up to TTL/2 after this answer: too late to confirm that in time if the grant took long.
         self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation_timeout))
         return Outcome.DONE
 
@@ -279,6 +288,15 @@ class LeaseService:
         if self.local_lease is not None:
             self.member.own_deadline = local_lease.deadline
             self._publish(local_lease.deadline)
+
+    def _extend(self, renewed: LocalLease) -> None:
+        """Hold the lease after a renewal. An earlier one may end later, or may have been confirmed later."""
+        last = self.local_lease
+        if last is not None and last.grant == renewed.grant:
+            self._length.observe(now() - last.proposed)
+            renewed.proposed = max(renewed.proposed, last.proposed)
+            renewed.deadline = max(renewed.deadline, last.deadline)
+        self._hold(renewed)
 
     async def renew(self, session: str) -> Outcome:
         """Renew the lease, unless it is lost."""
@@ -306,26 +324,32 @@ class LeaseService:
             lease = result.state.lease
         if lease is None or lease.session != session or lease.node != member.name:
             return Outcome.REFUSED
-        return await self._propose_renewal(session, lease.grant, now() + self._renewal_timeout)
+        # After the cutoff, the supervisor kills LiteFS. A request that it has left behind must not delay the failover.
+        cutoff = member.shortest_times.renewal_cutoff(self.inherited_deadline)
+        outcome = await self._propose_renewal(session, lease.grant, min(cutoff, now() + self._renewal_timeout))
+        return Outcome.REFUSED if outcome is Outcome.UNKNOWN and now() >= cutoff else outcome
 
     async def _renew_before_deadline(self, lease: LocalLease) -> Outcome:
         """Renew a lease whose deadline is known. Refuse in time for LiteFS to step down if no majority answers."""
-        times = self.member.times
-        outcome = await self._propose_renewal(lease.session, lease.grant, times.renewal_cutoff(lease.deadline))
+        outcome = await self._propose_renewal(lease.session, lease.grant, self._cutoff(lease))
         if outcome is Outcome.UNKNOWN:
             self._end_for_good(lease.session)
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
             return Outcome.REFUSED
-        if outcome is Outcome.DONE and self.member.commit_time > _SLOW_COMMIT:
-            # Commits are slow, so renew again halfway to LiteFS's next request.
-            asyncio.get_running_loop().call_later(times.ttl / 4, self.renew_now)
+        if outcome is Outcome.DONE:
+            self.member.placement.lead()
+            if self.member.commit_time > _SLOW_COMMIT:
+                # Commits are slow, so renew again, in case LiteFS's next request is far off.
+                asyncio.get_running_loop().call_later(self.member.times.ttl / 4, self.renew_now)
         return outcome
+
+    def _cutoff(self, lease: LocalLease) -> float:
+        return self.member.shortest_times.renewal_cutoff(lease.deadline)
 
     def renew_now(self) -> None:
         """Renew this node's lease now, and not only when LiteFS asks. Return at once."""
         if lease := self.local_lease:
-            until = self.member.times.renewal_cutoff(lease.deadline)
-            self._tasks.start(self._propose_renewal(lease.session, lease.grant, until))
+            self._tasks.start(self._propose_renewal(lease.session, lease.grant, self._cutoff(lease)))
 
     @property
     def _renewal_timeout(self) -> float:
@@ -338,13 +362,14 @@ class LeaseService:
             proposed = now()
             if proposed >= until:
                 return Outcome.UNKNOWN
-            renewal = Renew(session=session, grant=grant)
+            seconds = self._length.choose(is_leader=self.member.raft_leader == self.member.name)
+            renewal = Renew(session=session, grant=grant, seconds=seconds)
             result = await propose_and_confirm(self.member, renewal, min(until, proposed + self._renewal_timeout))
             if result is not None:
                 if result.is_done:
-                    self._hold(LocalLease(session, grant, proposed + self.member.times.ttl))
+                    self._extend(LocalLease(session, grant, proposed, proposed + seconds))
                 return Outcome.of(result)
-            await asyncio.sleep(min(RETRY, max(0.0, until - now())))
+            await asyncio.sleep(min(_RENEWAL_RETRY, max(0.0, until - now())))
 
     async def release(self, session: str) -> Outcome:
         """Release the lease. If LiteFS has stopped in an orderly way, others need its last transactions.

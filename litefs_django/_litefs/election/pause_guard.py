@@ -34,7 +34,4 @@ class PauseGuard:
         """False until a renewal that was proposed after the sign is committed, or the lease is lost."""
         # Not `local_lease`: it ends before the deadline is cleared, and waiting commits would return in between.
         lease = self._lease.published_lease
-        if lease is None:
-            return True
-        proposed_at = lease.deadline - self._member.times.ttl
-        return proposed_at >= self._alone_since
+        return lease is None or lease.proposed >= self._alone_since

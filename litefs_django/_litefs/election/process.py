@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 import socket
 from collections.abc import Coroutine
@@ -94,6 +95,7 @@ class _LeaseProcess:
             config.name,
             config.nodes,
             ttl=config.ttl,
+            shortest_ttl=config.shortest_ttl,
             directory=config.directory,
             is_bootstrap=config.is_bootstrap,
             is_synchronous=bool(config.synchronous_mode),
@@ -175,6 +177,7 @@ class _LeaseProcess:
             publish_deadline=self._node_file.set_deadline,
             cut_replication=self._relay.cut,
             on_grant=self._on_grant,
+            inherited_deadline=self._node_file.deadline() or math.inf,
         )
 
     def _create_standby(self) -> Standby | None:
@@ -285,6 +288,7 @@ class _LeaseProcess:
     def _publish_role(self) -> None:
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)
         self._node_file.set_holder(self._member.holder)
+        self._node_file.set_holder_silent(self._member.is_holder_silent)
 
     def _beat_if_due(self) -> None:
         """Beat if that is due soon. Each step of Raft calls this, too, which saves a wake-up."""

@@ -20,6 +20,7 @@ class LeaseProcessConfig(ConfigFile):
     urls: Mapping[str, str]  # of the nodes with data, for requests to their LiteFS (Peers)
     identity: Identity
     ttl: float  # LEASE_TTL, in seconds
+    shortest_ttl: float | None = None  # of a renewal; None for `ttl`
     directory: Path  # for the Raft file
     data_path: Path  # LiteFS's data directory
     is_bootstrap: bool

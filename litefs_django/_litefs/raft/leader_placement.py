@@ -1,33 +1,29 @@
-"""Keeps Raft's leader near the primary, and away from a node that stops.
+"""Makes the primary Raft's leader, and keeps the leadership away from a node that stops.
 
-Each renewal of the lease passes the leader and a majority, so a far leader makes it slow. No guarantee depends on
-this module (../DESIGN.md, "Distances").
+Each renewal of the lease passes the leader. If that is another node, its failure could cost a short lease. No guarantee
+depends on this module (DESIGN.md, "The leader").
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from litefs_django._litefs.raft.member_protocol import Member
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import ReplicatedLog
 from litefs_django._litefs.raft.rules.layout import Layout
-from litefs_django._litefs.raft.steady_clock import steady_time
 from litefs_django._litefs.raft.step_runner import Throttle
 
 
 class LeaderPlacement:
-    """Moves the leadership. `next_leader` and `leave` are thread-safe; LocalMember calls the others in a step."""
+    """Moves the leadership. LocalMember calls `step` in a step; the other methods are thread-safe."""
 
     def __init__(self, member: Member, raft: ReplicatedLog) -> None:
         self.is_leaving = False
         self._member = member
         self._raft = raft
-        self._renewed_at = steady_time()
-        # The layout, leader and primary for which `_adapt_to_distances` has nothing more to do.
-        self._adapted_to: tuple[Layout, str | None, str | None] | None = None
-        self._adapt_throttle = Throttle()
+        self._should_lead = False
+        # The layout and the leader for which Raft has its timeouts.
+        self._adapted_to: tuple[Layout, str | None] | None = None
         self._leave_throttle = Throttle()
-        self._move_throttle = Throttle(member.times.ttl)
+        self._lead_throttle = Throttle(member.times.ttl)
 
     @property
     def next_leader(self) -> str | None:
@@ -43,57 +39,37 @@ class LeaderPlacement:
         self.is_leaving = True
         self._member.step_soon()
 
-    def on_state_change(self) -> None:
-        lease = self._member.state.lease
-        if lease is not None and lease.renewals:
-            self._renewed_at = steady_time()
+    def lead(self) -> None:
+        """Become the leader, if possible. Call this on the primary, right after a renewal.
+
+        Its log is complete then, so it wins the election. And that is over before the next renewal.
+        """
+        if not self._raft.is_leader:
+            self._should_lead = True
+            self._member.step_soon()
 
     def step(self) -> None:
-        if self._adapt_throttle.take_turn():
-            self._adapt_to_distances()
+        self._adapt_to_distances()
         if self.is_leaving and self._raft.is_leader and self._leave_throttle.take_turn():
             self._raft.hand_over(self.next_leader)
+        if self._should_lead:
+            self._should_lead = False
+            if self._can_win() and self._lead_throttle.take_turn():
+                self._raft.take_over()
+
+    def _can_win(self) -> bool:
+        member = self._member
+        if self.is_leaving or not member.is_voting or self._raft.has_unapplied_entries():
+            return False
+        voters = [name for name, hello in member.peers.items() if hello.is_voting]
+        return member.member_list.has_majority([member.name, *voters])
 
     def _adapt_to_distances(self) -> None:
-        """Set Raft's timeouts, and hand the leadership to a nearer member."""
+        """Set Raft's timeouts."""
         name = self._member.name
         layout = self._member.layout
         leader = self._member.raft_leader
-        primary = self._connected_primary()
-        inputs = (layout, leader, primary)
-        # Without a primary, the result also depends on the record of the in-sync nodes.
-        if primary is not None and inputs == self._adapted_to:
-            return
-
-        to_leader = layout.distance(name, leader, unknown=0.0) if leader else None
-        self._raft.set_distances(to_leader, layout.farthest(name))
-
-        better = None
-        if self._raft.is_leader:
-            better = layout.better_leader(name, primary or self._next_primary(layout))
-        if better is None:
-            self._adapted_to = inputs
-        else:
-            self._adapted_to = None
-            self._hand_over_between_renewals(better, is_lease_held=primary is not None)
-
-    def _hand_over_between_renewals(self, name: str, *, is_lease_held: bool) -> None:
-        """Hand over unless a renewal may be on its way: a change of leader could lose it."""
-        since_renewal = steady_time() - self._renewed_at
-        if self._member.times.is_quiet(since_renewal, is_held=is_lease_held) and self._move_throttle.take_turn():
-            self._raft.hand_over(name)
-
-    def _connected_primary(self) -> str | None:
-        """Return the holder of the lease if it is this node, or is connected to it."""
-        lease = self._member.state.lease
-        if lease is not None and (lease.node == self._member.name or lease.node in self._member.peers):
-            return lease.node
-        return None
-
-    def _next_primary(self, layout: Layout) -> str | None:
-        """Return the node that is likely to get the lease: a connected standby, or else the best candidate."""
-        standbys = self._member.in_sync.receivers
-        successors: Collection[str] = standbys.keys() & layout.distances.keys()
-        if not successors:
-            successors = layout.best_primaries(layout.candidates)
-        return min(successors, default=None)
+        if (layout, leader) != self._adapted_to:
+            self._adapted_to = (layout, leader)
+            to_leader = layout.distance(name, leader, unknown=0.0) if leader else None
+            self._raft.set_distances(to_leader, layout.farthest(name))

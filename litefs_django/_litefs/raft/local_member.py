@@ -55,7 +55,7 @@ from litefs_django._litefs.system.node_file import boottime_ns
 # Seconds between two steps, at most, during an election or another change.
 TICK = 0.025
 # The same for an idle node. `steady_time` loses time unless it is read regularly.
-_IDLE_TICK = 0.1
+_IDLE_TICK = 0.15
 
 
 def now() -> float:
@@ -72,6 +72,7 @@ class LocalMember:
 
     - `name`, `nodes`: the name of this node, and all names in NODES
     - `ttl`, `is_synchronous`, `priority`: the settings LEASE_TTL (in seconds), SYNCHRONOUS_MODE and PRIORITY
+    - `shortest_ttl`: the least seconds for which this node renews its lease; by default, `ttl`
     - `fixed_primary`: the setting PRIMARY. That node is the only member, and the others only apply its log.
     - `directory`: for the Raft file. Raise LeaseError if that file is not usable.
     - `is_bootstrap`: True for `litefs_run --bootstrap`, which gives up members that are lost
@@ -90,6 +91,7 @@ class LocalMember:
         *,
         ttl: float,
         directory: Path,
+        shortest_ttl: float | None = None,
         is_bootstrap: bool = False,
         is_synchronous: bool = False,
         priority: int = DEFAULT_PRIORITY,
@@ -99,10 +101,13 @@ class LocalMember:
         self.nodes = frozenset(nodes)
         self.fixed_primary = fixed_primary
         self.times = LeaseTimes(ttl)
+        self.shortest_times = LeaseTimes(shortest_ttl or ttl)
         # The last hello of each peer. One that differs only in its times does not replace it (`on_times`).
         self.peers: dict[str, Hello] = {}
         # Set these callbacks before `run`.
-        self.on_change: Callable[[], None] = lambda: None  # in any thread, after each change of `state` or `peers`
+        self.on_change: Callable[[], None] = lambda: (
+            None
+        )  # in any thread, after each change of `state` or `peers`, but a renewal
         self.after_step: Callable[[], None] = lambda: None  # in the event loop
 
         # Values for this node's hello.
@@ -117,6 +122,7 @@ class LocalMember:
         self._expiry_timer = ExpiryTimer()
         self._cluster_id_throttle = Throttle()
         self._has_stopped = False
+        self._has_leader = False  # for the hello
         self._steps = StepRunner(self._step, may_block=self._may_write_file, after_step=self._finish_step)
         self.connections = NodeConnections(name, others, wake=self._on_messages)
         self._raft = ReplicatedLog(self, others, self._file)
@@ -144,6 +150,11 @@ class LocalMember:
         return None if has_expired else state.lease.node
 
     @property
+    def is_holder_silent(self) -> bool:
+        """True unless the holder sends heartbeats. It does so as the leader, which it becomes soon after its grant."""
+        return not self._has_leader or self.raft_leader != self.holder
+
+    @property
     def cluster_id(self) -> str:
         """The cluster's id, or "" if it is not known yet. LiteFS uses it to refuse another cluster's data."""
         return self.state.cluster_id or self._file.record.cluster_id
@@ -155,6 +166,15 @@ class LocalMember:
         if leader == self.name or leader in self.peers:
             return leader
         return None
+
+    @property
+    def may_win_election(self) -> bool:
+        """True if this node and a majority of the members have no leader. This has the effect of Raft's pre-vote."""
+        if self._raft.has_leader:
+            return False
+        leaderless = [name for name, hello in self.peers.items() if not hello.has_leader]
+        # A new cluster has no members before its first election.
+        return not self.member_list.names or self.member_list.has_majority([self.name, *leaderless])
 
     @property
     def term(self) -> int:
@@ -267,6 +287,9 @@ class LocalMember:
     def _step(self) -> float:
         """Process messages, commands and timers. Return the seconds until the next step is due."""
         self._raft.transport.process_messages()
+        if self._raft.has_leader != self._has_leader:
+            self._has_leader = not self._has_leader
+            self._raft.transport.say_hello()
         # In a new cluster, each node waits until all others have sent a hello with has_vote_record=False. So send that
         # hello before `tick`, which runs PySyncObj and may set has_vote_record.
         self._raft.transport.send_due_hello()
@@ -296,22 +319,22 @@ class LocalMember:
         if self._raft.is_leader:
             self._restore_cluster_id()
 
-    def on_state_change(self, *, is_restored: bool) -> None:
-        """Handle a state that a command has changed, or that `is_restored` from the leader's snapshot."""
-        self.placement.on_state_change()
-        self._expiry_timer.observe(self.state, steady_time(), is_restored=is_restored)
+    def on_state_change(self, previous: State | None) -> None:
+        """Handle a state that a command has changed. `previous` is None if it is from the leader's snapshot."""
+        self._expiry_timer.observe(self.state, steady_time(), is_restored=previous is None)
+        if previous is not None and self.state.only_renews(previous):
+            return
         self._store_cluster_id(self.state.cluster_id)
         self.on_change()
 
     def _seconds_until_due(self) -> float:
-        if self._is_idle():
-            return min(self._raft.seconds_until_due(), _IDLE_TICK)
-        return TICK
+        due = min(self._raft.seconds_until_due(), _IDLE_TICK) if self._is_idle() else TICK
+        lease_left = self._expiry_timer.seconds_left(self.state, steady_time())
+        return min(due, lease_left) if lease_left else due
 
     def _is_idle(self) -> bool:
         """Return True if no expiry, election, command or change of the members needs frequent steps."""
-        lease_left = self._expiry_timer.seconds_left(self.state, steady_time())
-        if lease_left is not None and lease_left < _IDLE_TICK:
+        if self._expiry_timer.seconds_left(self.state, steady_time()) == 0:
             return False
         if self.placement.is_leaving or self._raft.has_unapplied_entries():
             return False
@@ -367,6 +390,7 @@ class LocalMember:
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
             is_voting=self.is_voting,
+            has_leader=self._has_leader,
             initial_txids=self.reports.initial_txids,
             in_sync=self.reports.stored_record,
             # The primary chooses its standby, the replica that confirms each write, among the nodes with `copies`.

@@ -32,6 +32,9 @@ class Member(Protocol):
     def raft_leader(self) -> str | None: ...
 
     @property
+    def is_voting(self) -> bool: ...
+
+    @property
     def member_list(self) -> MemberList: ...
 
     @property

@@ -202,6 +202,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         urls=urls,
         identity=identity,
         ttl=settings.lease_ttl,
+        shortest_ttl=settings.shortest_lease,
         directory=_prepare_raft_directory(settings),
         data_path=settings.data_path,
         is_bootstrap=is_bootstrap,
@@ -217,7 +218,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         https_identity=https_identity(settings),
     ).write(settings.run_path / LEASE_CONFIG)
     command = (sys.executable, "-P", "-m", "litefs_django._litefs.election", str(settings.run_path / LEASE_CONFIG))
-    return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
+    return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.shortest_lease)
 
 
 def _prepare_raft_directory(settings: LiteFSSettings) -> Path:

@@ -21,7 +21,7 @@ Command = tuple[str, ...]
 class LeaseCommand:
     """This node's lease process.
 
-    `command` inherits `listener`, the Unix socket at `path`. `ttl` is LEASE_TTL.
+    `command` inherits `listener`, the Unix socket at `path`. `ttl` is the seconds of its shortest lease.
     """
 
     command: Command

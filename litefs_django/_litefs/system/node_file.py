@@ -12,7 +12,7 @@ replaces it with a new file. It has these words (shared_words.py):
     6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start, or 0
     7  stopping            1 from the beginning of a planned stop
     8  voting              1 once this node votes, or if it is alone or not a member; 2 is added while its role as the
-                           primary has to be confirmed
+                           primary has to be confirmed, and 4 while the holder of the lease sends no heartbeats
     9  waiting since       time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown
     10 history             number of the last grant whose history the databases share; 0 if unknown
     11 role changes        grows with each change of LiteFS's role; odd while it is the primary
@@ -38,7 +38,7 @@ from litefs_django._litefs.system.shared_words import map_words, private_words, 
 NAME = "node"
 FORMAT = 0x4C46_444A_000B_0000  # "LFDJ", version 11
 HEARTBEAT = 0.25  # seconds between heartbeats
-LEASE_HEARTBEAT = 0.1  # seconds
+LEASE_HEARTBEAT = 0.15  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing
 NOT_WAITING = 1  # "waiting since" if LiteFS is not waiting
 # An environment variable of --on-primary commands. Its value changes whenever the supervisor has stopped them.
@@ -70,6 +70,7 @@ _NO_PRIMARY = 13
 # The bits of the word "voting".
 _IS_VOTING = 1
 _IS_UNCONFIRMED = 2
+_IS_HOLDER_SILENT = 4
 
 _CONFIRMATION_INTERVAL = 0.002  # seconds
 
@@ -213,6 +214,10 @@ class NodeFileLeaseWriter:
         """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
         self._words[_WAITING] = since
 
+    def deadline(self) -> float:
+        """Return the lease deadline, in seconds of CLOCK_BOOTTIME; 0 without a lease."""
+        return self._words[_DEADLINE] / 1e9
+
     def set_deadline(self, deadline: float) -> None:
         """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
         self._words[_DEADLINE] = int(deadline * 1e9)
@@ -221,17 +226,20 @@ class NodeFileLeaseWriter:
         self._words[_HOLDER] = 0 if node is None else name_digest(node)
 
     def set_voting(self, is_voting: bool) -> None:
-        if is_voting:
-            self._words[_VOTING] |= _IS_VOTING
-        else:
-            self._words[_VOTING] &= ~_IS_VOTING
+        self._set_bit(_IS_VOTING, is_voting)
 
     def set_confirmed(self, is_confirmed: bool) -> None:
         """Write if commits may be acknowledged (election/pause_guard.py)."""
-        if is_confirmed:
-            self._words[_VOTING] &= ~_IS_UNCONFIRMED
+        self._set_bit(_IS_UNCONFIRMED, not is_confirmed)
+
+    def set_holder_silent(self, is_silent: bool) -> None:
+        self._set_bit(_IS_HOLDER_SILENT, is_silent)
+
+    def _set_bit(self, bit: int, is_set: bool) -> None:
+        if is_set:
+            self._words[_VOTING] |= bit
         else:
-            self._words[_VOTING] |= _IS_UNCONFIRMED
+            self._words[_VOTING] &= ~bit
 
     def set_history(self, grant: int) -> None:
         """Write the number of the last grant whose history the databases share."""
@@ -339,6 +347,10 @@ class NodeFile:
         """Wait until the primary's role is confirmed, or its lease has expired."""
         while not self.is_confirmed() and self.has_valid_lease():
             time.sleep(_CONFIRMATION_INTERVAL)
+
+    def is_holder_silent(self) -> bool:
+        """Return True if the holder of the lease sends no heartbeats."""
+        return bool(self._read_current(_VOTING) & _IS_HOLDER_SILENT)
 
     def holder(self) -> int | None:
         """Return the `name_digest` of the node that holds the lease, or 0. None without a running lease process."""

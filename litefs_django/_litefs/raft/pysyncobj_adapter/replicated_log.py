@@ -26,6 +26,7 @@ from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.links.connections import MAX_MESSAGE_SIZE
 from litefs_django._litefs.raft.pysyncobj_adapter.transport import (
     APPLIED_STATE_LOST,
+    COMMAND,
     INDEX,
     KEEPALIVE,
     Entry,
@@ -47,16 +48,25 @@ syncobj.PIPE_NOTIFIER_ENABLED = False
 
 # Seconds without a leader until a node campaigns: at least, and at most.
 ELECTION_TIMEOUT = (0.3, 0.6)
-# Round trips that are added to it: TCP needs about two to replace a lost packet, and may lose that one, too.
+# Seconds without a heartbeat for which a node still has its leader. So a pause of half a second causes no election.
+LEADER_SILENCE = 0.65
+# Round trips that are added to ELECTION_TIMEOUT: TCP needs two to replace a lost packet, and may lose that one, too.
 _ROUND_TRIPS = 5
 # The same without a leader. An election needs one round trip for the votes, and half of one to announce the winner.
 _ELECTION_TRIPS = 2
-_HEARTBEAT = 0.075  # seconds between two messages of an idle leader
+# Seconds between two messages of an idle leader. The renewals of the default lease are more frequent, and replace them.
+_HEARTBEAT = 0.3
+# Seconds without an answer from a majority, after which a leader gives up.
+_LEADER_FALLBACK = LEADER_SILENCE + ELECTION_TIMEOUT[0]
+# Seconds from the first message after a silence until a campaign that was due.
+_CAMPAIGN_DELAY = 0.075
+# Entries of the log from which a snapshot replaces them. A restarted node applies each one.
+_MAX_LOG = 500
 # Seconds without even a hello, after which a node would receive no votes either.
 _DEAF_AFTER = KEEPALIVE + 0.05
 # Bytes of log entries per message, with room for JSON. PySyncObj splits longer entries, but members reject the parts.
 MAX_ENTRIES_SIZE = MAX_MESSAGE_SIZE // 4
-# Consecutive messages of a leader that a node may refuse. An idle leader sends 13 per second.
+# Consecutive messages of a leader that a node may refuse. The leader answers each refusal at once.
 MAX_REFUSALS = 100
 
 # Takes the result of a command; None if the outcome is unknown.
@@ -143,7 +153,10 @@ class _NoPoller:
 class ReplicatedLog(SyncObj):
     """One member of the Raft cluster. `owner` decides when it may vote."""
 
-    _SyncObj__raftElectionDeadline: float  # of the next campaign; SyncObj.__init__ sets it
+    # SyncObj.__init__ sets these.
+    _SyncObj__raftElectionDeadline: float  # of the next campaign
+    _SyncObj__newAppendEntriesTime: float  # of the leader's next heartbeat
+    _SyncObj__transferInProgress: bool  # the next campaign is planned, and heartbeats do not postpone it
 
     def __init__(self, owner: MemberCallbacks, peers: Iterable[str], file: RaftFile) -> None:
         # SyncObj.__init__ needs `owner` for the transport. It also reads each property, and `log` needs the journal.
@@ -155,10 +168,11 @@ class ReplicatedLog(SyncObj):
         self._stall_detector = StallDetector(STALL_TIMEOUT)
         self._conf = SyncObjConf(
             autoTick=False,
+            appendEntriesPeriod=ELECTION_TIMEOUT[0] / 4,
             raftMinTimeout=ELECTION_TIMEOUT[0],
             raftMaxTimeout=ELECTION_TIMEOUT[1],
-            appendEntriesPeriod=_HEARTBEAT,
-            leaderFallbackTimeout=ELECTION_TIMEOUT[1],
+            leaderFallbackTimeout=_LEADER_FALLBACK,
+            logCompactionMinEntries=_MAX_LOG,
             appendEntriesUseBatch=False,
             appendEntriesBatchSizeBytes=MAX_ENTRIES_SIZE,
             commandsWaitLeader=False,
@@ -166,6 +180,8 @@ class ReplicatedLog(SyncObj):
         )
         super().__init__(owner.name, list(peers), self._conf, nodeClass=Node, transportClass=LeaseTransport)
         self._replace_parts(file)
+        # SyncObj.__init__ refuses such rare heartbeats. But here, the election timeout begins after LEADER_SILENCE.
+        self._conf.appendEntriesPeriod = _HEARTBEAT
 
     def _replace_parts(self, file: RaftFile) -> None:
         """Replace what SyncObj.__init__ has created, and has no argument for. Call this before the first tick."""
@@ -203,16 +219,32 @@ class ReplicatedLog(SyncObj):
     def is_leader(self) -> bool:
         return bool(self._isLeader())
 
+    @property
+    def has_leader(self) -> bool:
+        """True if this node leads, or is connected to a leader that has recently sent a message."""
+        is_connected = self._getLeader() in self.transport.greeted
+        return self.is_leader or (is_connected and monotonic() < self.transport.leader_heard_at + LEADER_SILENCE)
+
     def has_unapplied_entries(self) -> bool:
-        return bool(self._journal[-1][INDEX] > self.raftLastApplied)
+        """Return True if the log has entries that this node should soon apply. The last renewal's Barrier can wait."""
+        command, index, _ = self._journal[-1]
+        unapplied: int = index - self.raftLastApplied
+        return unapplied > 1 or (unapplied == 1 and not states.is_routine(command))
+
+    def _entry(self, index: int) -> Entry:
+        entry: Entry = self._journal[index - self._journal[0][INDEX]]
+        return entry
 
     def seconds_until_campaign(self) -> float:
         return math.inf if self._isLeader() else self._SyncObj__raftElectionDeadline - steady_time()
 
     def seconds_until_due(self) -> float:
-        """Return the seconds until the next hello, heartbeat or campaign."""
-        due: float = self._SyncObj__newAppendEntriesTime if self._isLeader() else self._SyncObj__raftElectionDeadline
-        return min(due - steady_time(), self.transport.next_hello - monotonic())
+        """Return the seconds until the next hello, heartbeat or campaign, or until the leader counts as silent."""
+        hello_due = self.transport.next_hello
+        if self.has_leader and not self.is_leader:
+            hello_due = min(hello_due, self.transport.leader_heard_at + LEADER_SILENCE)
+        due = self._SyncObj__newAppendEntriesTime if self._isLeader() else self._SyncObj__raftElectionDeadline
+        return min(due - steady_time(), hello_due - monotonic())
 
     def propose(self, command: Command, on_result: ResultCallback) -> None:
         """Propose a command with the next tick. Thread-safe."""
@@ -237,7 +269,7 @@ class ReplicatedLog(SyncObj):
         extra = _ELECTION_TRIPS * farthest if to_leader is None else _ROUND_TRIPS * to_leader
         self._conf.raftMinTimeout = ELECTION_TIMEOUT[0] + extra
         self._conf.raftMaxTimeout = ELECTION_TIMEOUT[1] + extra
-        self._conf.leaderFallbackTimeout = ELECTION_TIMEOUT[1] + _ROUND_TRIPS * farthest
+        self._conf.leaderFallbackTimeout = _LEADER_FALLBACK + _ROUND_TRIPS * farthest
 
     def stop_leading(self, term: int = 0) -> None:
         """End this node's leadership or campaign. Continue in `term`, if that is higher."""
@@ -256,6 +288,15 @@ class ReplicatedLog(SyncObj):
 
     hand_over = SyncObj.transferLeadership
 
+    def take_over(self) -> None:
+        """Campaign with the next tick, as if the leader had handed over to this node."""
+        self._SyncObj__raftElectionDeadline = 0.0
+        self._SyncObj__transferInProgress = True
+
+    def send_heartbeat_soon(self) -> None:
+        """Let a leader send with the next tick: a node lacks entries."""
+        self._SyncObj__newAppendEntriesTime = 0.0
+
     def tick(self) -> None:
         """Process commands and timers. Raise LeaseError for a state that PySyncObj would never leave."""
         self._onTick()
@@ -269,14 +310,28 @@ class ReplicatedLog(SyncObj):
         """Apply an entry of the log. PySyncObj would unpickle it."""
         result = states.apply(self.state, command)
         if result.state != self.state:
+            previous = self.state
             self.state = result.state
-            self.owner.on_state_change(is_restored=False)
+            self.owner.on_state_change(previous)
         return result
+
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+        """Return True if the leader must announce the commit now. That would double the messages of each renewal.
+
+        Only the node that has proposed a Renew or a Barrier waits for it. Others learn of it with the next message.
+        """
+        applied = self.raftLastApplied
+        is_own_routine = all(
+            index in self._SyncObj__commandsWaitingCommit and states.is_routine(self._entry(index)[COMMAND])
+            for index in range(applied + 1, self.raftCommitIndex + 1)
+        )
+        has_applied: bool = super()._SyncObj__applyLogEntries()
+        return has_applied and not is_own_routine
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
         """Restore the leader's snapshot. PySyncObj would unpickle it, and confirm an unreadable one."""
         self.state, entries = self._snapshot.load()
-        self.owner.on_state_change(is_restored=True)
+        self.owner.on_state_change(None)
         self._journal.clear()
         for entry in entries:
             self._journal.add(*entry)
@@ -294,13 +349,14 @@ class ReplicatedLog(SyncObj):
         was_stopped = now > self._ticked_at + ELECTION_TIMEOUT[0]
         self._ticked_at = now
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
-        may_campaign = False
+        is_admitted = False
         if not was_stopped and not is_alone:
-            may_campaign = self.owner.membership.try_to_admit()
-        if not may_campaign:
+            is_admitted = self.owner.membership.try_to_admit()
+        if not is_admitted or not (self._SyncObj__transferInProgress or self.owner.may_win_election):
             self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
             # During a transfer of the leadership, this node would ignore the next leader's heartbeats.
             self._SyncObj__transferInProgress = False
         elif self.otherNodes and now > self.transport.heard_at + _DEAF_AFTER:
             # This node receives nothing. Keep the deadline just ahead, so that it can campaign soon after a message.
-            self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, steady_time() + _HEARTBEAT)
+            soon = steady_time() + _CAMPAIGN_DELAY
+            self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, soon)

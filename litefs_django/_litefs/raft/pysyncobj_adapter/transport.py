@@ -49,7 +49,7 @@ APPLIED_STATE_LOST = "The cluster has lost entries that this node has applied. R
 
 # Seconds between two hellos, at most.
 KEEPALIVE = 0.25
-# A step sends the hello up to this many seconds early. So it travels with every third heartbeat, or the answer to it.
+# A step sends the hello up to this many seconds early. So it travels with a renewal, or the answer to it.
 _EARLY_HELLO = 0.04
 
 # Within a term, these messages change only the log.
@@ -57,6 +57,7 @@ _LOG_MESSAGES = {"append_entries", "next_node_idx", "apply_command", "apply_comm
 
 # Command, index and term of a log entry.
 Entry = tuple[str | bytes, int, int]
+COMMAND: Final = 0
 INDEX: Final = 1
 TERM: Final = 2
 
@@ -118,7 +119,10 @@ class MemberCallbacks(Protocol):
     @property
     def cluster_id(self) -> str: ...
 
-    def on_state_change(self, *, is_restored: bool) -> None: ...
+    @property
+    def may_win_election(self) -> bool: ...
+
+    def on_state_change(self, previous: states.State | None) -> None: ...
     def hello(self) -> Hello: ...
     def on_hello(self, name: str, hello: Hello) -> None: ...
     def on_times(self, name: str, times: HelloTimes) -> None: ...
@@ -138,14 +142,13 @@ class LeaseTransport(Transport):
         self.greeted: set[Node] = set()  # connected, with a valid hello
         self.refused = 0  # the number of the leader's messages since the last accepted one
         self.heard_at = 0.0  # the `monotonic` time of the last message of any node
+        self.leader_heard_at = 0.0  # the same for a leader's message
         self.next_hello = 0.0  # the `monotonic` time at which it is due
         self._sync_obj = sync_obj
         self._owner: MemberCallbacks = sync_obj.owner
         self._nodes = {node.id: node for node in other_nodes}
         self._disagreements: dict[Node, str] = {}  # why a node is refused; "" if it has been accepted since
-        # For `_try_as_repetition`: the last `_hello_content` of each node, and its last confirmation of entries.
-        self._last_hellos: dict[Node, object] = {}
-        self._last_answers: dict[Node, Message] = {}
+        self._last_hellos: dict[Node, object] = {}  # the `_hello_content` of each node, for `_try_as_repetition`
 
     def send(self, node: Node, message: Message) -> bool:
         """Send a message of PySyncObj, with the changes that are listed above. Return False if it is dropped."""
@@ -236,8 +239,8 @@ class LeaseTransport(Transport):
             self._owner.membership.on_wanted_list(MemberList.read(message))
         elif node in self.greeted and self._screen(node, message):
             self._onMessageReceived(node, message)
-            if message["type"] == "next_node_idx" and message.get("success"):
-                self._last_answers[node] = message
+            if message["type"] == "next_node_idx" and not message["success"]:
+                self._sync_obj.send_heartbeat_soon()
 
     def _screen(self, node: Node, message: Message) -> bool:
         """Remove the entries that PySyncObj must not get again. Return False if it must not get the message."""
@@ -257,6 +260,8 @@ class LeaseTransport(Transport):
         is_current = message["term"] >= self._sync_obj.raftCurrentTerm
         if is_current and _lacks_applied_entry(message, self._sync_obj.log, self._sync_obj.raftLastApplied):
             raise LeaseError(APPLIED_STATE_LOST)
+        if is_current:
+            self.leader_heard_at = monotonic()
         return _remove_known_entries(message, self._sync_obj.log)
 
     def _hello_content(self, message: Message) -> object:
@@ -276,7 +281,9 @@ class LeaseTransport(Transport):
             self._owner.on_times(node.id, times)
             self.heard_at = monotonic()
             return True
-        if message == self._last_answers.get(node):
+        is_confirmation = message["type"] == "next_node_idx" and message["success"]
+        if is_confirmation and message["next_node_idx"] - 1 <= self._sync_obj.raftCommitIndex:
+            # These entries are committed already.
             self._on_message(node, message)
             return True
         return False
@@ -299,6 +306,7 @@ class LeaseTransport(Transport):
         if node not in self.greeted:
             self.greeted.add(node)
             self._onNodeConnected(node)
+            self._sync_obj.send_heartbeat_soon()
 
     def _read_hello(self, node: Node, message: Message) -> tuple[Hello | None, str]:
         """Return the hello if it is readable, and the reason to refuse its node, if any."""

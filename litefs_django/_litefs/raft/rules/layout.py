@@ -82,14 +82,3 @@ class Layout:
         """Return the seconds that a command of this node spends on the network; 0.0 for parts that are unknown."""
         parts = self.distance(name, leader), self.to_majority(leader)
         return sum(part for part in parts if part < math.inf)
-
-    def better_leader(self, leader: str, primary: str | None) -> str | None:
-        """Return a member that is clearly nearer than the leader to a majority, and to the current or next primary."""
-
-        def cost(name: str) -> float:
-            # The majority counts twice, so that the leader is not where a far primary is about to hand over.
-            return 2 * self.to_majority(name) + (self.distance(name, primary) if primary else 0.0)
-
-        best = min(self.members, key=cost, default=leader)
-        # The load of a machine must not cause an election, and it counts several times here.
-        return best if is_clearly_less(cost(best) + 2 * FAR, cost(leader)) else None

@@ -15,10 +15,11 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
 from typing import Any, get_args
 
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django._litefs.system.json_records import field_values, from_json, to_json
 
 VERSION = 1
 # Grants whose start is kept, so that a node that was away can find its unreplicated transactions (unreplicated.py).
@@ -31,7 +32,7 @@ class HeldLease:
 
     `session` is LiteFS's session id, `node` the holder's name, `value` the JSON with which its LiteFS describes itself,
     `ttl` in seconds. `grant` numbers the grants, so that late commands for an earlier grant of the same session have no
-    effect. `renewals` counts the renewals of this grant.
+    effect. `renewals` counts the renewals of this grant, and `renewed_for` is the `seconds` of the last one.
     """
 
     session: str
@@ -40,6 +41,7 @@ class HeldLease:
     ttl: float
     grant: int
     renewals: int = 0
+    renewed_for: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +78,10 @@ class State:
         """Return the state that JSON contains. Raise ValueError, TypeError or LookupError."""
         required = {"lease": content["lease"] or None, "starts": content["starts"]}
         return from_json(cls, {**content, **required})
+
+    def only_renews(self, previous: State) -> bool:
+        """Return True if a renewal has led from `previous` to this state."""
+        return self.lease is not None and previous.lease is not None and self.lease.renewals > previous.lease.renewals
 
     def start_of(self, grant: int) -> StartPositions | None:
         return next((start for start in self.starts if start.grant == grant), None)
@@ -120,8 +126,14 @@ class TakeOver:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Renew:
+    """Extend the grant to at least `seconds` from now; with 0, to its `ttl`.
+
+    `seconds` is never more than `ttl`. So a node that ignores this field only waits longer.
+    """
+
     session: str
     grant: int
+    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,9 +200,10 @@ class CommandResult:
 
 def encode(command: Command) -> str:
     """Return the command as an entry of the Raft log."""
-    return json.dumps({"version": VERSION, "command": type(command).__name__, **asdict(command)})
+    return to_json({"version": VERSION, "command": type(command).__name__, **field_values(command)})
 
 
+@lru_cache(maxsize=4)  # the commands of a renewal repeat
 def decode(text: str | bytes) -> Command | None:
     """Return the command; None for text that this release's `encode` could not have returned."""
     try:
@@ -204,6 +217,11 @@ def decode(text: str | bytes) -> Command | None:
     return command if _is_typed(command) else None
 
 
+def is_routine(text: str | bytes) -> bool:
+    """Return True for the two commands of a renewal."""
+    return isinstance(decode(text), Renew | Barrier)
+
+
 def _is_typed(command: Command) -> bool:
     """Return True if all fields have valid types, so that applying the command cannot fail."""
     kinds: dict[str, Any] = {
@@ -212,12 +230,14 @@ def _is_typed(command: Command) -> bool:
         "in_sync": dict,
         "positions": dict,
         "renewals": int,
+        "seconds": float,
         "ttl": float,
     }
     fields = asdict(command)
     return (
         all(type(value) is kinds.get(name, str) for name, value in fields.items())
         and 0 < fields.get("ttl", 1.0) < math.inf
+        and 0 <= fields.get("seconds", 0.0) < math.inf
         and all(type(position) is str for position in fields.get("positions", {}).values())
     )
 
@@ -230,7 +250,8 @@ def apply(state: State, text: str | bytes) -> CommandResult:
         case TakeOver() as command if state.holds(command.session, command.grant):
             return CommandResult(True, _granted(state, command))
         case Renew() as command if state.lease and state.holds(command.session, command.grant):
-            return CommandResult(True, replace(state, lease=replace(state.lease, renewals=state.lease.renewals + 1)))
+            lease = replace(state.lease, renewals=state.lease.renewals + 1, renewed_for=command.seconds)
+            return CommandResult(True, replace(state, lease=lease))
         case Release() as command if state.holds(command.session, command.grant):
             return CommandResult(True, _freed(state, command.in_sync))
         case Expire() as command if _may_expire(state, command):

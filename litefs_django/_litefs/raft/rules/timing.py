@@ -6,6 +6,7 @@ which includes suspends. ExpiryTimer and VotePermission get the time of steady_c
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -27,10 +28,15 @@ LOSS_ACCEPTED_FOR = 7.0
 # Seconds after which a node that cannot vote recommends --bootstrap.
 MEMBERS_LOST_AFTER = 30.0
 
+# A renewal leaves this many times as long for the next one as the slowest recent one has needed.
+_RESERVE = 2.5
+# The number of renewals that count as recent: half a minute of the default lease.
+_RECENT = 120
+
 
 @dataclass(frozen=True, slots=True)
 class LeaseTimes:
-    """Durations that follow from LEASE_TTL (`ttl`, in seconds, more than 1.2)."""
+    """Durations that follow from the length of a lease (`ttl`, in seconds, more than 1.2)."""
 
     ttl: float
 
@@ -49,14 +55,14 @@ class LeaseTimes:
 
     @property
     def renewal_window(self) -> float:
-        """Seconds from LiteFS's request for a renewal until `renewal_cutoff`. LiteFS asks every TTL/2."""
+        """Seconds from LiteFS's request for a renewal until `renewal_cutoff`, at least. It asks within TTL/2."""
         return self.ttl / 2 - 2 * self.margin
 
     def confirmation(self, commit_time: float = 0.0) -> float:
         """Return the seconds in which an acquired lease must be confirmed. That takes two commands.
 
-        LiteFS sends its first renewal TTL/2 after the answer (store.go, monitorLeaseAsPrimary), and that must be before
-        `renewal_cutoff`.
+        LiteFS sends its first renewal up to TTL/2 after the answer (store.go, monitorLeaseAsPrimary), and that must be
+        before `renewal_cutoff`.
         """
         return min(ANSWER + 2 * commit_time, self.renewal_window)
 
@@ -69,45 +75,71 @@ class LeaseTimes:
         """Return the time at which an unconfirmed renewal is refused, so that LiteFS steps down before the deadline."""
         return deadline - 2 * self.margin
 
-    def is_quiet(self, since_renewal: float, *, is_held: bool) -> bool:
-        """Return True if no renewal is likely in progress, this many seconds after the last one."""
-        # LiteFS renews the lease every TTL/2.
-        is_next_one_near = is_held and self.ttl / 3 < since_renewal < self.ttl
-        return since_renewal > self.ttl / 6 and not is_next_one_near
+
+class RenewalLength:
+    """Chooses the seconds for which the holder renews its lease: the shortest time that it can safely keep up with.
+
+    A short lease means a quick failover. But a far majority, lost packets or a machine that stalls must not cost it.
+    """
+
+    def __init__(self, shortest: LeaseTimes, longest: LeaseTimes) -> None:
+        self._shortest = shortest
+        self._longest = longest
+        self._needed: deque[float] = deque(maxlen=_RECENT)
+
+    def observe(self, needed: float) -> None:
+        """Record the seconds from the proposal of one renewal until the next one was confirmed."""
+        self._needed.append(needed)
+
+    def choose(self, *, is_leader: bool) -> float:
+        """Return the seconds for the next renewal."""
+        if not is_leader:
+            # If the leader fails, the lease has to outlast an election.
+            return self._longest.ttl
+        wanted = _RESERVE * max(self._needed, default=0.0) + 2 * self._shortest.margin
+        return min(max(wanted, self._shortest.ttl), self._longest.ttl)
 
 
 class ExpiryTimer:
-    """The time since this node applied the last renewal of the lease."""
+    """The time at which the lease expires on this node. Within a grant, it never becomes earlier."""
 
     def __init__(self) -> None:
-        self._renewal: tuple[int, int] | None = None  # the grant, and its number of renewals
-        self._renewed_at = 0.0  # `postpone` can make it later than the renewal
+        self._grant: int | None = None
+        self._renewals = 0
+        self._expires_at = 0.0
         self._proposed_at = 0.0  # of the last Expire for this renewal
 
     def observe(self, state: State, now: float, *, is_restored: bool = False) -> None:
-        """Restart the timer if `state` has a new grant or renewal, or is restored from a snapshot.
+        """Extend the time if `state` has a new grant or renewal, or is restored from a snapshot.
 
         Call this right after each change of the state.
         """
-        renewal = None if state.lease is None else (state.lease.grant, state.lease.renewals)
-        if renewal != self._renewal or is_restored:
-            self._renewal = renewal
-            self._renewed_at = now
-            self._proposed_at = 0.0
+        lease = state.lease
+        if lease is None:
+            self._grant = None
+            return
+        if lease.grant != self._grant or is_restored:
+            # A snapshot does not show the earlier renewals, of which one may end later than the last.
+            self._expires_at = now + LeaseTimes(lease.ttl).expiry
+        elif lease.renewals != self._renewals:
+            # The holder keeps the deadline of a longer renewal, and a short one may be applied late.
+            self._expires_at = max(self._expires_at, now + LeaseTimes(lease.renewed_for or lease.ttl).expiry)
+        else:
+            return
+        self._grant = lease.grant
+        self._renewals = lease.renewals
+        self._proposed_at = 0.0
 
     def postpone(self, state: State, now: float, left: float) -> None:
         """Do not expire the lease before the holder's deadline, which is in `left` seconds by the holder's clock."""
         if state.lease is not None and left > 0:
-            times = LeaseTimes(state.lease.ttl)
-            deadline = now + min(left, times.ttl)
-            self._renewed_at = max(self._renewed_at, deadline - times.expiry)
+            self._expires_at = max(self._expires_at, now + min(left, state.lease.ttl))
 
     def seconds_left(self, state: State, now: float) -> float | None:
         """Return the seconds until the lease expires without a renewal; None if no node holds it."""
         if state.lease is None:
             return None
-        expires_at = self._renewed_at + LeaseTimes(state.lease.ttl).expiry
-        return max(0.0, expires_at - now)
+        return max(0.0, self._expires_at - now)
 
     def expire_command(self, state: State, now: float) -> Expire | None:
         """Return the command to propose if the lease has expired, at most once per RETRY seconds."""

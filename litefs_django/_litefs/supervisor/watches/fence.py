@@ -23,6 +23,7 @@ NO_LEASE = 0  # as the deadline in the node file
 # Seconds.
 _HEARTBEAT_TIMEOUT = 0.5  # after which the lease process, which contains the relay, counts as hung
 _INTERVAL = 0.1  # between two checks
+_REPLICA_INTERVAL = 0.3  # the same without a lease; a new one needs no guard for longer than that
 _SHORT_INTERVAL = 0.01  # the same while commits are blocked
 _LOCK_TIMEOUT = 0.01  # short, so that a commit that hangs cannot delay the kill
 _MOUNT_TIMEOUT = 0.1  # for LiteFS to show its role before it is killed
@@ -36,7 +37,7 @@ class Fence(Watch):
     LiteFS remains the primary, it sends SIGKILL. It also blocks commits while the lease process is down or
     hangs: nothing is replicated then.
 
-    `ttl` is the lease's. `commit_locks` must not be shared.
+    `ttl` is that of the shortest lease. `commit_locks` must not be shared.
 
     Deadlines and heartbeats come from the node file, in nanoseconds of CLOCK_BOOTTIME. Only
     `_primary_without_lease_since`, which is never compared with them, is in time.monotonic().
@@ -76,7 +77,11 @@ class Fence(Watch):
                 self._commit_locks.release()
                 self._holds_commit_locks = False
             self._kill_primary_without_lease(is_expired=left < 0)
-            return _INTERVAL
+            if deadline == NO_LEASE:
+                return _REPLICA_INTERVAL
+            # Commits must be blocked on time: LiteFS steps down 50 ms later.
+            until_blocking = left - self._times.commit_lock_margin
+            return max(until_blocking, _SHORT_INTERVAL) if 0 < until_blocking < _INTERVAL else _INTERVAL
         if left <= self._times.margin + _MOUNT_TIMEOUT:
             self._enforce(deadline)
         else:

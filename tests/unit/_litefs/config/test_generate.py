@@ -55,14 +55,14 @@ class TestLease:
             "advertise-url": "http://127.0.0.1:1",
             "candidate": True,
             "reconnect-delay": "10ms",
-            "consul": {"url": "http://", "key": "litefs", "ttl": "2.5s"},
+            "consul": {"url": "http://", "key": "litefs", "ttl": "1.7s"},
         }
 
     def test_extra_keys(self) -> None:
         extra = {"lease": {"reconnect-delay": "50ms", "consul": {"lock-delay": "1ms"}, "candidate": False}}
         lease = generate(NODE="web1", LITEFS_YML=extra).config["lease"]
         assert lease["reconnect-delay"] == "50ms"
-        assert lease["consul"] == {"url": "http://", "key": "litefs", "ttl": "3s", "lock-delay": "1ms"}
+        assert lease["consul"] == {"url": "http://", "key": "litefs", "ttl": "2.2s", "lock-delay": "1ms"}
         assert lease["candidate"] is False
 
 

@@ -44,6 +44,17 @@ class TestDefaults:
         assert (settings.leader_election, settings.cluster.primary) == (election, primary)
         assert (settings.synchronous_mode, settings.lease_ttl) == (is_synchronous, ttl)
 
+    @pytest.mark.parametrize(
+        ("names", "raw", "shortest"),
+        [("abc", {}, 1.3), ("ab", {}, 3), ("abc", {"PRIMARY": "a"}, 3), ("abc", {"LEASE_TTL": 3}, 3)],
+    )
+    def test_only_a_default_lease_that_others_can_take_over_is_shortened(
+        self, names: str, raw: dict[str, Any], shortest: float
+    ) -> None:
+        nodes = {name: {"ADDRESS": f"10.0.0.{number}"} for number, name in enumerate(names, 1)}
+        settings = parse_settings({"NODE": "a", "NODES": nodes, "SECRET": "x" * 32, **raw}, {})
+        assert (settings.shortest_lease, settings.lease_ttl) == (shortest, 3)
+
     def test_an_unlisted_node_takes_any_free_port(self) -> None:
         assert parse_settings({}, {}).relay_port == 0
         assert parse_settings(TWO_NODES, {}).relay_port == 20204

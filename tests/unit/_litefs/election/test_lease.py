@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -30,7 +30,7 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
-from litefs_django._litefs.raft.rules.timing import LeaseTimes
+from litefs_django._litefs.raft.rules.timing import LeaseTimes, RenewalLength
 from litefs_django._litefs.synchronous.receipts import ReceiptSender
 from tests.unit._litefs.election.test_candidacy import hello
 from tests.unit.simulated_time import JumpingLoop, now, runner
@@ -48,7 +48,8 @@ class FakeMember:
         self.name = "web1"
         self.nodes = frozenset({"web1", "web2"})
         self.fixed_primary: str | None = None
-        self.times = LeaseTimes(TTL)
+        self.times = self.shortest_times = LeaseTimes(TTL)
+        self.placement = Mock()
         self.state = State()
         self.raft_leader: str | None = self.name
         self.cluster_id = ""
@@ -199,6 +200,20 @@ async def test_a_lease_that_took_long_to_confirm_is_renewed_at_once(lease: Lease
     assert lease.local_lease.deadline >= answered + TTL
 
 
+async def test_only_the_leader_renews_for_a_short_time(lease: LeaseService, member: FakeMember) -> None:
+    lease._length = RenewalLength(LeaseTimes(1.3), member.times)
+    member.raft_leader = "web2"
+    assert await lease.acquire("s1", "") is DONE
+    lengths = []
+    for member.raft_leader in ("web2", "web1"):
+        assert await lease.renew("s1") is DONE
+        assert member.state.lease is not None
+        lengths.append(member.state.lease.renewed_for)
+    assert lengths == [TTL, 1.3]
+    assert member.published == sorted(member.published), "the deadline of the long renewal remains"
+    member.placement.lead.assert_called()
+
+
 async def test_new_process_does_not_refuse_a_renewal_before_it_is_current(
     lease: LeaseService, member: FakeMember
 ) -> None:
@@ -206,6 +221,17 @@ async def test_new_process_does_not_refuse_a_renewal_before_it_is_current(
     assert await lease.renew("s1") is UNKNOWN
     member.is_cut_off = False
     assert await lease.renew("s1") is REFUSED
+
+
+@pytest.mark.parametrize(("left", "outcome"), [(TTL, DONE), (0.3, REFUSED)])
+async def test_new_process_renews_only_before_the_cutoff(
+    lease: LeaseService, member: FakeMember, left: float, outcome: Outcome
+) -> None:
+    member.apply(Acquire(session="s1", node="web1", value="", ttl=TTL, after=0, cluster_id=""))
+    lease.inherited_deadline = now() + left
+    assert await lease.renew("s1") is outcome
+    assert member.state.lease is not None
+    assert member.state.lease.renewals == (outcome is DONE)
 
 
 async def test_unconfirmed_release_is_an_error(lease: LeaseService, member: FakeMember) -> None:

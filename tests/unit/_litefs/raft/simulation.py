@@ -29,6 +29,8 @@ from tests.unit._litefs.raft.members import TTL
 logger = logging.getLogger(__name__)
 
 CLUSTER_ID = "LFSC1"
+# The seconds of renewals. The first is shorter than a real lease may be, so that the two differ.
+RENEWALS = (TTL / 2, TTL)
 
 
 class SimulatedCluster:
@@ -65,7 +67,7 @@ class SimulatedCluster:
             (step_runner, "monotonic"),
         ):
             patch.setattr(module, name, lambda: self._now)
-        for module in (replicated_log, local_member, membership, leader_placement):
+        for module in (replicated_log, local_member, membership):
             patch.setattr(module, "steady_time", lambda: self._now)
         # The delays are random.
         patch.setattr(leader_placement.LeaderPlacement, "_adapt_to_distances", lambda placement: None)
@@ -191,6 +193,11 @@ class SimulatedCluster:
         nodes = [self.nodes[name]._raft for name in names or self.nodes]
         return max(((raft.raftCurrentTerm, raft.selfNode.id) for raft in nodes if raft._isLeader()), default=(0, ""))[1]
 
+    def elect(self, name: str) -> None:
+        """Make this node the leader, although the others have one."""
+        self.nodes[name]._raft.take_over()
+        self.run_until(lambda: self.leader() == name)
+
     def change(self, name: str, **change: str) -> ChangeResult:
         """Do one step of a change of the members on this node."""
         result = add_or_remove(self.nodes[name], **change)
@@ -202,9 +209,10 @@ class SimulatedCluster:
         self.run_until(lambda: self.change(name, **change).status is ChangeStatus.DONE)
 
     def use_lease(self, name: str) -> None:
-        """Acquire the lease, or renew it."""
+        """Acquire the lease, or renew it for a random time. The holder then becomes the leader."""
         node, requested = self.nodes[name], self._now
         lease = node.state.lease
+        seconds = TTL if lease is None else self.random.choice(RENEWALS)
 
         def on_result(result: CommandResult | None) -> None:
             if result and result.is_done and result.state.lease:
@@ -214,7 +222,8 @@ class SimulatedCluster:
         def on_barrier(result: CommandResult | None, grant: int) -> None:
             if result and result.state.holds(name, grant):
                 self._log(f"{name} is the primary")
-                self._deadlines[name] = requested + TTL
+                self._deadlines[name] = max(self._deadlines.get(name, 0.0), requested + seconds)
+                node.placement.lead()
 
         if lease is None and node.is_member:
             after = node.state.grants
@@ -222,7 +231,7 @@ class SimulatedCluster:
                 Acquire(session=name, node=name, value="", ttl=TTL, after=after, cluster_id=CLUSTER_ID), on_result
             )
         elif lease is not None and lease.node == name:
-            node.propose(Renew(session=name, grant=lease.grant), on_result)
+            node.propose(Renew(session=name, grant=lease.grant, seconds=seconds), on_result)
 
     def use_leases(self) -> None:
         for name in self.nodes:

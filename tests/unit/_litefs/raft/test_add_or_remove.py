@@ -49,7 +49,7 @@ def test_former_leader_keeps_the_newer_list(start: Start) -> None:
     old = cluster.leader()
     new = min(cluster.nodes.keys() - {old})
     cluster.connect(old, new, is_possible=False)
-    cluster.run_until(lambda: cluster.leader() != old)
+    cluster.elect(new)
     cluster.run_until(lambda: len({node.member_list for node in cluster.nodes.values()}) == 1, 1.0)
 
 
@@ -69,7 +69,7 @@ def test_former_leader_changes_nothing(start: Start) -> None:
     cluster.run_for(0.2)
     for name in (old, "web4", "web5"):
         cluster.connect(name, new, is_possible=False)
-    cluster.run_until(lambda: cluster.leader() == new)
+    cluster.elect(new)
     cluster.loses = lambda sender, _, message: message["type"] == "hello" and sender == new
     cluster.run_for(0.5, lambda: cluster.change(old, add="web5"))
     cluster.loses = lambda *_: False

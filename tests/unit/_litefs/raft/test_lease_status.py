@@ -23,7 +23,15 @@ FIRST: dict[str, Any] = {
     "state": {
         "cluster_id": "LFSC1",
         "grants": 1,
-        "lease": {"session": "s1", "node": "web1", "value": "{}", "ttl": 3.0, "grant": 1, "renewals": 4},
+        "lease": {
+            "session": "s1",
+            "node": "web1",
+            "value": "{}",
+            "ttl": 3.0,
+            "grant": 1,
+            "renewals": 4,
+            "renewed_for": 1.3,
+        },
         "starts": [{"grant": 1, "node": "web1", "positions": {}, "session": "s1", "is_confirmed": True}],
     },
     "local_lease": {"session": "s1", "grant": 1, "deadline": 100.0},

@@ -24,6 +24,8 @@ RAFT = Path(raft.__file__).parent
 # The type of each attribute, or the parameters of a method.
 EXPECTED: dict[type, dict[str, type | str]] = {
     SyncObj: {
+        "_SyncObj__applyLogEntries": "()",
+        "_SyncObj__commandsWaitingCommit": dict,
         "_SyncObj__doApplyCommand": "(command)",
         "_SyncObj__generateRaftTimeout": "()",
         "_SyncObj__loadDumpFile": "(clearJournal)",

@@ -67,23 +67,6 @@ def test_the_role_never_moves_in_a_circle(distances: list[float], priorities: li
 
 
 @pytest.mark.parametrize(
-    ("found", "leader", "primary", "expected"),
-    [
-        (layout("A1 A2 A3"), "A1", "A2", None),
-        (layout("A1 A2 C1"), "A2", "A1", None),
-        (layout("A1 A2 C1"), "C1", "A1", "A1"),
-        (layout("A1 A2 C1"), "C1", "C1", "A1"),
-        (layout("A1 A2 C1", down="A1"), "C1", "A2", "A2"),
-        (layout("A1 A2 C1", down="A1"), "A2", "A2", None),
-        (layout("A1 A2 C1 C2", C1=0, C2=0), "C1", "A1", "A1"),
-        (layout("A1 A2 C1", down="A1 A2"), "C1", None, None),
-    ],
-)
-def test_better_leader(found: Layout, leader: str, primary: str | None, expected: str | None) -> None:
-    assert found.better_leader(leader, primary) == expected
-
-
-@pytest.mark.parametrize(
     ("found", "before", "after"),
     [
         (layout("A1 A2 C1"), "C1 A2", "A2 C1"),

@@ -39,6 +39,7 @@ from litefs_django._litefs.raft.rules.timing import ExpiryTimer, LeaseTimes
 
 TTL = 3.0
 TIMES = LeaseTimes(TTL)
+SHORTEST = LeaseTimes(1.3)
 NODES = ("web1", "web2", "web3")
 
 
@@ -281,8 +282,8 @@ delays = st.sampled_from([0, 0, 1, 2])
 class Cluster(RuleBasedStateMachine):
     """Three nodes with the log in memory. A node that restarts loses its log, and does not vote at first.
 
-    `acts_until` has the time until which each holder may acknowledge writes: TTL after it requested its last committed
-    acquire or renewal, or the time at which it stepped down.
+    `acts_until` has the time until which each holder may acknowledge writes: the latest end of its committed acquire
+    and renewals, each counted from its request, or the time at which it stepped down.
     """
 
     def __init__(self) -> None:
@@ -317,11 +318,11 @@ class Cluster(RuleBasedStateMachine):
             self.propose(acquire(name, f"s{self.sessions}", state.grants), delay, quorum)
 
     @precondition(lambda self: self.holder is not None)
-    @rule(delay=delays, quorum=quorums)
-    def renew(self, delay: int, quorum: Sequence[str]) -> None:
+    @rule(seconds=st.sampled_from([SHORTEST.ttl, 2.0, TTL]), delay=delays, quorum=quorums)
+    def renew(self, seconds: float, delay: int, quorum: Sequence[str]) -> None:
         lease = self.holder
         assert lease is not None
-        self.propose(Renew(session=lease.session, grant=lease.grant), delay, quorum)
+        self.propose(Renew(session=lease.session, grant=lease.grant, seconds=seconds), delay, quorum)
 
     @precondition(lambda self: self.holder is not None)
     @rule(to=names_of_nodes, is_handoff=st.booleans(), delay=delays, quorum=quorums)
@@ -336,7 +337,9 @@ class Cluster(RuleBasedStateMachine):
         else:
             self.propose(Release(session=lease.session, grant=lease.grant), delay, quorum)
 
-    @rule(seconds=st.sampled_from([2 * TIMES.margin, TTL / 2, TIMES.expiry]), delay=delays, quorum=quorums)
+    @rule(
+        seconds=st.sampled_from([0.25, 2 * TIMES.margin, SHORTEST.expiry, TIMES.expiry]), delay=delays, quorum=quorums
+    )
     def wait(self, seconds: float, delay: int, quorum: Sequence[str]) -> None:
         self.now += seconds
         for member in self.members.values():
@@ -369,7 +372,8 @@ class Cluster(RuleBasedStateMachine):
     def check(self, proposal: Proposal) -> None:
         """Check that no earlier holder can act, and update `acts_until`."""
         assert self.leader is not None
-        lease = self.members[self.leader].state.lease
+        state = self.members[self.leader].state
+        lease = state.lease
         match proposal.command:
             case Acquire(session=session) | TakeOver(session=session) if lease and lease.session == session:
                 holder = (session, lease.grant)
@@ -377,16 +381,26 @@ class Cluster(RuleBasedStateMachine):
                     others = {other: until for other, until in self.acts_until.items() if other != holder}
                     assert all(until <= self.now for until in others.values()), "an earlier holder can still act"
                     self.acts_until[holder] = proposal.at + TTL
-            case Renew(session=session, grant=grant) if lease and (lease.session, lease.grant) == (session, grant):
+            case Renew(session=session, grant=grant, seconds=seconds) if state.holds(session, grant):
                 # A holder that has stepped down stays so, although its last renewal is committed.
                 if self.acts_until[session, grant] > proposal.at:
-                    self.acts_until[session, grant] = max(self.acts_until[session, grant], proposal.at + TTL)
+                    self.acts_until[session, grant] = max(self.acts_until[session, grant], proposal.at + seconds)
 
     @precondition(lambda self: self.leader is not None)
     @rule(name=names_of_nodes)
     def follow(self, name: str) -> None:
         self.members[name].stored = len(self.log)
         self.catch_up(name, len(self.log))
+
+    @precondition(lambda self: self.leader is not None)
+    @rule(name=names_of_nodes)
+    def get_snapshot(self, name: str) -> None:
+        assert self.leader is not None
+        self.catch_up(self.leader, len(self.log))
+        member = self.members[name]
+        member.state = self.members[self.leader].state
+        member.stored = member.applied = len(self.log)
+        member.timer.observe(member.state, self.now, is_restored=True)
 
     def catch_up(self, name: str, to: int) -> None:
         member = self.members[name]
@@ -485,3 +499,15 @@ def test_timer_uses_the_ttl_of_the_lease() -> None:
     node.apply(replace(acquire(), ttl=10.0), 0.0)
     assert node.expire_command(10.9) is None
     assert node.expire_command(11.1) is not None
+
+
+def test_a_short_renewal_ends_no_earlier_one() -> None:
+    node = TimedState()
+    node.apply(acquire(), 0.0)
+    node.apply(Renew(session="s1", grant=1, seconds=1.3), 0.25)
+    assert node.timer.seconds_left(node.state, 0.25) == pytest.approx(3.05)
+    node.apply(Renew(session="s1", grant=1, seconds=1.3), 3.0)
+    assert node.timer.seconds_left(node.state, 3.0) == pytest.approx(1.5)
+    # A snapshot may hide a long renewal.
+    node.timer.observe(node.state, 3.0, is_restored=True)
+    assert node.timer.seconds_left(node.state, 3.0) == pytest.approx(3.3)

@@ -10,6 +10,7 @@ from litefs_django._litefs.raft.rules.timing import (
     MEMBERS_LOST_AFTER,
     STALL_TIMEOUT,
     LeaseTimes,
+    RenewalLength,
     StallDetector,
     VotePermission,
     VoteReason,
@@ -35,6 +36,19 @@ def test_lease_times_are_in_order(ttl: float, margin: float) -> None:
     assert times.renewal_cutoff(ttl) < ttl - times.margin
     # LiteFS sends its next renewal TTL/2 after the answer.
     assert 0 < times.confirmation(commit_time=10.0) + ttl / 2 <= times.renewal_cutoff(ttl)
+
+
+@pytest.mark.parametrize(
+    ("needed", "is_leader", "seconds"), [(0.26, True, 1.3), (0.26, False, 3.0), (0.76, True, 2.3), (2.0, True, 3.0)]
+)
+def test_a_renewal_leaves_time_for_the_slowest_recent_one(needed: float, is_leader: bool, seconds: float) -> None:
+    length = RenewalLength(LeaseTimes(1.3), TIMES)
+    length.observe(needed)
+    for _ in range(119):
+        length.observe(0.26)
+    assert length.choose(is_leader=is_leader) == pytest.approx(seconds)
+    length.observe(0.26)
+    assert length.choose(is_leader=True) == 1.3
 
 
 def test_restarted_node_votes_once_forgotten_leases_have_expired() -> None:

@@ -104,6 +104,12 @@ def test_kills_primary_before_its_lease_expires(node: FencedNode) -> None:
     assert len(node.killed_at) == 1
 
 
+def test_wakes_up_in_time_to_block_commits(node: FencedNode) -> None:
+    node.fence.stop(timeout=None)
+    node.grant(TIMES.commit_lock_margin + 0.09)
+    assert node.fence._step() <= 0.09
+
+
 def test_kills_litefs_whose_mount_hangs(node: FencedNode) -> None:
     end = threading.Event()
     node.is_primary = lambda: end.wait(60)
