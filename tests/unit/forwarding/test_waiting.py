@@ -13,6 +13,7 @@ from litefs_django import conf, node
 from litefs_django.forwarding import slow_responses, waiting
 from litefs_django.forwarding.slow_responses import OldPrimaryTimeout
 from litefs_django.forwarding.waiting import Wait
+from tests.support.machine import unresponsive_url, wait_until
 from tests.unit.forwarding.nodes import Site
 
 
@@ -84,6 +85,23 @@ def test_a_silent_former_primary_has_less_time(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(node, "has_successor", lambda name: True)
     monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: has_reacted)
     assert OldPrimaryTimeout("web2", "http://web2", None, can_repeat=True)() is not has_reacted
+
+
+@pytest.mark.parametrize(("is_silent", "gives_up"), [(False, False), (True, True)])
+def test_a_page_counts_the_silence_from_before_the_failover(
+    monkeypatch: pytest.MonkeyPatch, is_silent: bool, gives_up: bool
+) -> None:
+    monkeypatch.setattr(slow_responses, "SILENT_PRIMARY_TIMEOUT", 0.05)
+    monkeypatch.setattr(node, "is_primary_silent", lambda: is_silent)
+    monkeypatch.setattr(node, "has_outage", lambda: False)
+    monkeypatch.setattr(node, "has_successor", lambda name: False)
+    with unresponsive_url() as url:
+        is_over = OldPrimaryTimeout("web2", url, None, can_repeat=True)
+        assert not is_over()
+        if is_silent:
+            wait_until(lambda: slow_responses._get_probe(url).asked_at + 0.05 < time.monotonic(), "it is silent")
+        monkeypatch.setattr(node, "has_successor", lambda name: True)
+        assert is_over() is gives_up
 
 
 def test_a_former_primary_may_finish_while_it_reacts(monkeypatch: pytest.MonkeyPatch) -> None:
