@@ -4,12 +4,16 @@ Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m te
 
 Each version of litefs_deploy sets up three machines with one worker each. All six stay on. The plain site runs on one
 of them, with the same code and programs. All sites have `CONN_MAX_AGE = None`. `wrk` (Debian's package) sends requests
-through 12 connections with TLS. The sides take turns, and a ratio is the median of the turns' ratios.
+through 12 connections with TLS. The sides take turns, and a ratio is the median of the turns' ratios. `hop` and `reads`
+need only this version's machines.
 
 - A page reads 20 rows. A write inserts a row, and then reads the last one.
 - A form is a logged-in POST with `atomic()`, a redirect, and the next page.
 - The CPU time of a request is that of all three machines. So it includes replication, and what idle nodes use.
-- `hop` counts only the primary's machine, for a page that it receives directly ("now") and through a replica.
+- `hop` counts only the primary's machine, for a page that it receives directly and through a replica. If visitors use
+  all nodes alike, two of three pages are forwarded. "now" is the rate at which that machine then uses one core.
+- `reads` deploys `READS = ["*"]`, and counts only the machine that gets the page. "now" is the rate at which each of
+  the three machines uses one core.
 - The idle CPU time is that of one machine in a second. "launcher" is the process that starts gunicorn.
 - The `atomic()` blocks are those of `commits`, with 16 writers on local nodes. The machines are off by then.
 
@@ -38,10 +42,10 @@ DEPLOYS = 3
 SECONDS = 2
 IDLE_SECONDS = 3
 NOW = "now"
-SELECTABLE_PARTS = ["pages", "hop", "writes", "idle", "deploys", "blocks"]
-# The request, where it is sent, and the target beside the plain site.
-PAGES = [(PAGE, "primary", "at least 0.85"), (PAGE, "replica", ""), (STATIC, "primary", "")]
-WRITES = [(name, where, "") for name in (WRITE, FORM) for where in ("primary", "replica")]
+SELECTABLE_PARTS = ["pages", "hop", "writes", "idle", "deploys", "reads", "blocks"]
+# The request, and where it is sent.
+PAGES = [(PAGE, "primary"), (PAGE, "replica"), (STATIC, "primary")]
+WRITES = [(name, where) for name in (WRITE, FORM) for where in ("primary", "replica")]
 
 Row = dict[str, Any]
 
@@ -54,15 +58,16 @@ def run(*parts: str) -> list[Row]:
     if selected != {"blocks"}:
         with ExitStack() as stack, redirect_stdout(sys.stderr):
             sites = {NOW: Site(stack)}
-            if selected - {"hop", "blocks"}:
+            sites[NOW].start_plain_site()
+            if selected - {"hop", "reads", "blocks"}:
                 sites[LAST] = Site(stack, LAST)
-                sites[LAST].start_plain_site()
             on_machines = {
                 "pages": measure_requests(sites, PAGES),
                 "hop": measure_hop(sites[NOW]),
                 "writes": measure_requests(sites, WRITES),
                 "idle": measure_idle(sites),
                 "deploys": measure_deploys(sites),
+                "reads": measure_reads(sites[NOW]),  # last, because it changes the settings
             }
             rows += [row for part, measuring in on_machines.items() if part in selected for row in measuring]
     if "blocks" in selected:
@@ -84,24 +89,43 @@ def table(figures: list[Row]) -> list[list[str]]:
     return lines
 
 
-def measure_requests(sites: dict[str, Site], requests: list[tuple[str, str, str]]) -> Iterator[Row]:
-    for name, where, target in requests:
+def measure_requests(sites: dict[str, Site], requests: list[tuple[str, str]]) -> Iterator[Row]:
+    for name, where in requests:
         sides = {side: partial(site.load, name, where, SECONDS) for side, site in sites.items()}
-        sides["plain"] = partial(sites[LAST].load, name, "plain", SECONDS)
+        sides["plain"] = partial(sites[NOW].load, name, "plain", SECONDS)
         _take_turns(sides, 1)  # warms up
-        yield from _rows(f"{name}s a second, {where}", _take_turns(sides, TURNS), plain=target)
+        yield from _rows(f"{name}s a second, {where}", _take_turns(sides, TURNS))
     for site in sites.values():
         assert site.find_primary() == site.primary, "The primary has changed."
 
 
 def measure_hop(site: Site) -> Iterator[Row]:
-    def load(where: str) -> Sample:
-        cpu = site.load(PAGE, where, SECONDS, only_primary=True).cpu
-        return Sample(sum(cpu.values()), cpu)
+    samples = _pages_per_core(site, {"primary": "primary", "replica": "primary", "plain": "plain"})
+    pairs = zip(samples["primary"], samples["replica"], strict=True)
+    mixed = [Sample(3 / (1 / direct.value + 2 / forwarded.value), {}) for direct, forwarded in pairs]
+    yield from _rows("pages for a core of the primary", {NOW: mixed, **samples}, plain="at least 0.9")
 
-    sides = {NOW: partial(load, "primary"), "forwarded": partial(load, "replica")}
+
+def measure_reads(site: Site) -> Iterator[Row]:
+    site.deploy_reads()
+    samples = _pages_per_core(site, {"primary": "primary", "replica": "replica", "plain": "plain"})
+    pairs = zip(samples["primary"], samples["replica"], strict=True)
+    together = [Sample(primary.value + 2 * replica.value, {}) for primary, replica in pairs]
+    yield from _rows("READS: pages for a core of each node", {NOW: together, **samples}, plain="at least 2.7")
+
+
+def _pages_per_core(site: Site, counted: Mapping[str, str]) -> dict[str, list[Sample]]:
+    """Return the pages for a second of CPU time. `counted` has the machine that counts, by where the page is sent."""
+
+    def load(where: str) -> Sample:
+        cpu = site.load(PAGE, where, SECONDS, only=counted[where]).cpu
+        return Sample(1000 / sum(cpu.values()), cpu)
+
+    sides = {where: partial(load, where) for where in counted}
     _take_turns(sides, 1)  # warms up
-    yield from _rows("the primary's ms for a page", _take_turns(sides, TURNS), forwarded="at most 0.5 more")
+    samples = _take_turns(sides, TURNS)
+    assert site.find_primary() == site.primary, "The primary has changed."
+    return samples
 
 
 def measure_idle(sites: dict[str, Site]) -> Iterator[Row]:

@@ -138,6 +138,7 @@ class Site:
         for _ in range(20):
             assert request(self.machines, 1, text="a")[0] == 200
         self.primary = self.find_primary()
+        self._plain_machine = self.primary
         self._sessions = {443: self._log_in(443)}
 
     def find_primary(self) -> int:
@@ -160,11 +161,23 @@ class Site:
         self.project.deploy(*arguments)
         return Sample(time.monotonic() - began, {})
 
-    def load(self, name: str, where: str, seconds: int, *, only_primary: bool = False) -> Sample:
-        """Return the rate on the "primary", a "replica" or the "plain" site. A form counts with its next page."""
+    def deploy_reads(self) -> None:
+        """Let each node run the pages that it gets."""
+        self.project.append("mysite/settings.py", 'LITEFS = {"READS": ["*"]}')
+        self.deploy()
+        self.primary = self.find_primary()
+
+    def _machine(self, where: str) -> int:
+        return {"primary": self.primary, "replica": self.primary % 3 + 1, "plain": self._plain_machine}[where]
+
+    def load(self, name: str, where: str, seconds: int, *, only: str = "") -> Sample:
+        """Return the rate on the "primary", a "replica" or the "plain" site. A form counts with its next page.
+
+        `only` is one of these places, too. The CPU time is then that of its machine alone.
+        """
         is_plain = where == "plain"
         port = PLAIN_PORT if is_plain else 443
-        self.machines.set_hosts({DOMAIN: [self.primary % 3 + 1 if where == "replica" else self.primary]})
+        self.machines.set_hosts({DOMAIN: [self._machine(where)]})
         scripts = {WRITE: _WRITE_SCRIPT, FORM: _FORM_SCRIPT.replace("SESSION", self._sessions[port])}
         script = self.machines.directory / "wrk.lua"
         script.write_text(scripts.get(name, ""))
@@ -177,7 +190,7 @@ class Site:
             f"--script={script}",
             f"https://{DOMAIN}:{port}{_PATHS[name]}",
         ]
-        measure = partial(cpu_ms, self.machines, is_plain=is_plain, only=self.primary if only_primary else None)
+        measure = partial(cpu_ms, self.machines, is_plain=is_plain, only=self._machine(only) if only else None)
         before = measure()
         output = run(*self.machines.enter(self.machines.computer), *command)
         used = measure() - before

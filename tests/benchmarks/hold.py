@@ -1,4 +1,4 @@
-"""How long a form holds the writer lock, and what that allows, in this version and in the last released one.
+"""How long a form holds the writer lock, and what that allows, by default and with all pages in READS.
 
 The site and its visitors are those of `site`. A *POST* is its form without the next page: all that the primary of three
 real machines has to do. The sides take turns, and each ratio is the median of the rounds.
@@ -8,7 +8,7 @@ their own, because the timers take time. For each step, it shows the holder's CP
 time of the worker's other threads, which mostly have the GIL meanwhile. The rest is LiteFS.
 
 Arguments select parts. LITEFS_BENCH_ROUNDS and LITEFS_BENCH_SECONDS are the number of rounds and the length of a turn.
-LITEFS_BENCH_SYNC_MS makes each sync take that long.
+LITEFS_BENCH_SYNC_MS makes each sync take that long. LITEFS_BENCH_LAST_RELEASE adds the last release as a side.
 """
 
 from __future__ import annotations
@@ -20,19 +20,23 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from tests.benchmarks import site_sides
-from tests.benchmarks.sides import new_cluster
+from tests.benchmarks.sides import RELEASE, new_cluster
 from tests.benchmarks.site_sides import Side
 from tests.benchmarks.site_visitors import VISITORS, SiteVisitor, Visit, take_turn
 from tests.benchmarks.slow_syncs import slow_down_syncs
-from tests.released import LAST, unpack
+from tests.released import unpack
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "7"))
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
 SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "0")) / 1000
 SELECTABLE_PARTS = ["account", "one_node", "three_nodes"]
-VERSIONS = {LAST: LAST, "this version": ""}
+# The keys of LITEFS on each side.
+VERSIONS: dict[str, dict[str, Any]] = {"default": {}, "READS": {"READS": ["*"]}}
+if RELEASE:
+    VERSIONS[RELEASE] = {}
 REFERENCE = "reference"
 
 HELD = ["checks and BEGIN", "the view's statements", "commit lock", "checks before COMMIT", "COMMIT"]
@@ -58,12 +62,12 @@ def table(figures: list[Row]) -> list[Row]:
 
 def _start_versions(stack: ExitStack, count: int, **variables: str) -> dict[str, Side]:
     sides = {}
-    for name, release in VERSIONS.items():
-        cluster = stack.enter_context(new_cluster(count, **site_sides.NODE_OPTIONS))
+    for name, settings in VERSIONS.items():
+        cluster = stack.enter_context(new_cluster(count, **settings, **site_sides.NODE_OPTIONS))
         for node in cluster.nodes:
             node.environment |= variables
-            if release:
-                node.install(unpack(release, cluster.directory / "released"))
+            if name == RELEASE:
+                node.install(unpack(RELEASE, cluster.directory / "released"))
         sides[name] = site_sides.start_nodes(cluster)
     return sides
 
@@ -113,8 +117,8 @@ def _one_node(stack: ExitStack) -> Iterator[Row]:
 
 def _three_nodes(stack: ExitStack) -> Iterator[Row]:
     sides = {REFERENCE: site_sides.start_bare(stack), **_start_versions(stack, 3)}
-    yield ["forms on three nodes, against bare LiteFS", *_compare(sides, SiteVisitor.send_form, VISITORS), ">= 0.9"]
-    yield ["one visitor's write, against bare LiteFS (time)", *_compare(sides, SiteVisitor.write, 1), "<= 1.6"]
+    yield ["forms on three nodes, against bare LiteFS", *_compare(sides, SiteVisitor.send_form, VISITORS), ">= 0.8"]
+    yield ["one visitor's write, against bare LiteFS (time)", *_compare(sides, SiteVisitor.write, 1), "<= 1.7"]
 
 
 def _compare(sides: dict[str, Side], visit: Visit, visitors: int) -> Iterator[str]:

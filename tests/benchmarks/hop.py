@@ -21,7 +21,8 @@ from tests.support.node import Node
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "20"))
 TURN = 0.5  # seconds
 CLIENTS = 4
-TARGET = 0.5  # milliseconds
+ROWS = 10  # one for each query of the page
+TARGET = 0.25  # milliseconds
 SELECTABLE_PARTS = ["wsgi", "asgi", "gunicorn"]  # our two workers, and gunicorn's own
 
 
@@ -41,6 +42,8 @@ def _compare(server: str) -> dict[str, Any]:
     with new_cluster(server=server, server_options=["--workers=1", "--threads=16"], **options) as cluster:
         cluster.start()
         primary, replica = cluster.primary, cluster.replica
+        for number in range(ROWS):
+            assert primary.fetch("POST", f"/tag/?name=tag{number}").status == 200
         _measure(primary, replica)  # warms up
         turns = [(_measure(primary, primary), _measure(primary, replica)) for _ in range(ROUNDS)]
     return {

@@ -45,18 +45,19 @@ from tests.support.network import Network, network_problem
 from tests.support.node import Node
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "5"))
-SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "5"))
+SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
 FAILOVERS = int(os.environ.get("LITEFS_BENCH_FAILOVERS", "5"))
 SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "2")) / 1000
 ROUND_TRIP = 0.0005  # seconds
 
 SQLITE = "Plain SQLite"
 BARE = "Bare LiteFS"
-NODES = "Three nodes, same machine"
-POSTGRESQL = "PostgreSQL, same machine"
-LINKED_NODES = "Three nodes, 0.5 ms apart"
+NODES = "Three nodes, default"
+READING_NODES = "Three nodes, `READS`"
+POSTGRESQL = "PostgreSQL"
+LINKED_NODES = "Three nodes, default, 0.5 ms apart"
 LINKED_POSTGRESQL = "PostgreSQL, 0.5 ms apart"
-COLUMNS = (SQLITE, BARE, NODES, POSTGRESQL, LINKED_NODES, LINKED_POSTGRESQL)
+COLUMNS = (SQLITE, BARE, NODES, READING_NODES, POSTGRESQL, LINKED_NODES, LINKED_POSTGRESQL)
 WITHOUT_PAUSE = {SQLITE: "no failover"} | dict.fromkeys((BARE, POSTGRESQL, LINKED_POSTGRESQL), "not measured")
 
 # The labels of the time for one visitor and of the rate for several, and the visit.
@@ -82,8 +83,9 @@ def run() -> dict[str, Any]:
     with ExitStack() as stack:
         _log("Starting the sides")
         clusters = {
-            NODES: stack.enter_context(new_cluster(READS=["*"], **NODE_OPTIONS)),
-            LINKED_NODES: stack.enter_context(new_cluster(network=True, READS=["*"], **NODE_OPTIONS)),
+            NODES: stack.enter_context(new_cluster(**NODE_OPTIONS)),
+            READING_NODES: stack.enter_context(new_cluster(READS=["*"], **NODE_OPTIONS)),
+            LINKED_NODES: stack.enter_context(new_cluster(network=True, **NODE_OPTIONS)),
         }
         clusters[LINKED_NODES].start_services()
         network = clusters[LINKED_NODES].network
@@ -256,5 +258,5 @@ def _conditions(figures: dict[str, Any]) -> list[str]:
         f"- **Link:** a round trip took {median(trips):.2f} ms ({min(trips):.2f} to {max(trips):.2f}) without load. "
         "Simulating it took up to",
         f"  {switch[LINKED_NODES]:.0%} of a core for the nodes, and {switch[LINKED_POSTGRESQL]:.0%} for PostgreSQL.",
-        f"- **Other load:** the six nodes used {figures['idle_cores']:.0%} of a core while they waited for their turn.",
+        f"- **Other load:** the nine nodes used {figures['idle_cores']:.0%} of a core while they waited for their turn.",
     ]
