@@ -27,12 +27,13 @@ _IDLE_INTERVAL = 3600.0  # the same without requests; the next request wakes the
 
 
 class ReusableSocket(socket.socket):
-    """An accepted connection, which can send the first byte of a response before gunicorn does."""
+    """An accepted connection, which can send the first byte of a response early, and several parts at once."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.accepted_at = time.monotonic()
         self._has_sent_first_byte = False
+        self._collected: list[bytes] | None = None  # in `send_at_once`
 
     def setblocking(self, flag: bool, /) -> None:
         self.settimeout(None if flag else 0.0)
@@ -47,7 +48,21 @@ class ReusableSocket(socket.socket):
         self.send(_FIRST_BYTE)
         self._has_sent_first_byte = True
 
+    def send_at_once(self, write: Callable[[bytes], None], data: bytes) -> None:
+        """Call gunicorn's `write`, and send its head and data together. Each part would wake the receiver."""
+        parts: list[bytes] = []
+        self._collected = parts
+        try:
+            write(data)
+        finally:
+            self._collected = None
+            if parts:
+                self.sendall(b"".join(parts))
+
     def sendall(self, data: Any, flags: int = 0, /) -> None:
+        if self._collected is not None:
+            self._collected.append(data)
+            return
         if self._has_sent_first_byte:
             self._has_sent_first_byte = False
             data = data.removeprefix(_FIRST_BYTE)

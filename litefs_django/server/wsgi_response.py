@@ -16,6 +16,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.forwarding.waiting import parking
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import is_event_stream
+from litefs_django.server.reuse import ReusableSocket
 from litefs_django.server.spool import BLOCK, Backlog
 from litefs_django.server.ticket import Ticket
 
@@ -44,6 +45,7 @@ class Response:
         self._ticket = ticket
         self._start_response = start_response
         self._thread = thread
+        self._connection: object = None  # `begin` sets it
         self._result: Iterable[bytes] = ()  # the site's return value, until it is closed
         # `_start` sets these two. A generator may call it as late as in its first iteration.
         self._write: Callable[[bytes], None] = _write_too_early
@@ -53,6 +55,7 @@ class Response:
 
     def begin(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
         environ["wsgi.file_wrapper"] = _File
+        self._connection = environ["gunicorn.socket"]
         self._in_thread(self._call, site, environ)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -102,7 +105,7 @@ class Response:
             size += len(data)
             self._ticket.is_download = size >= BLOCK
             if not self._ticket.is_download:
-                self._write(data)
+                self._write_directly(data)
             elif can_pause and (self._is_file or isinstance(self._result, _File)):
                 self._gate.pause(self._ticket)
                 self._write(data)
@@ -110,6 +113,12 @@ class Response:
                 if self._sender is None:
                     self._sender = _Sender(self._write)
                 self._sender.add(data, on_full=lambda: self._gate.pause(self._ticket))
+
+    def _write_directly(self, data: bytes) -> None:
+        if isinstance(self._connection, ReusableSocket):  # TLS replaces the socket
+            self._connection.send_at_once(self._write, data)
+        else:
+            self._write(data)
 
     def _finish(self, sender: _Sender) -> None:
         """Wait until all is sent. For a slow visitor, first end the request in Django, and so its read transaction."""

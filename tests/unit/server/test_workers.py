@@ -64,6 +64,19 @@ def test_the_site_runs_in_its_warm_threads(start: Start) -> None:
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_the_head_and_a_small_body_arrive_together(start: Start) -> None:
+    server = start(
+        "import socket, time\n"
+        "def send_slowly(self, *args, sendall=socket.socket.sendall):\n"
+        "    sendall(self, *args)\n"
+        "    time.sleep(0.2)\n"
+        "socket.socket.sendall = send_slowly"
+    )
+    _, _, body = server.send("/").sock.recv(1000).partition(b"\r\n\r\n")
+    assert b" False" in body
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
 def test_requests_wait_without_a_thread(start: Start) -> None:
     server = start("admission.BURST = 600")
     hang(server, "/wait/a/")
