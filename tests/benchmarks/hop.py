@@ -1,8 +1,8 @@
 """The CPU time that a forwarded page costs the primary, beyond that of a page that it receives directly.
 
 Three nodes with Raft run with default settings, and one worker each. Four clients request a page with ten small
-queries, from the primary and through a replica in turn, in LITEFS_BENCH_ROUNDS turns of half a second. The time is that
-of all processes of a node. The difference is the median of the rounds, with their quartiles. Arguments select servers.
+queries, from the primary and through a replica in turn, in LITEFS_BENCH_ROUNDS short turns. The time is that of all
+processes of a node. The difference is the median of the rounds, with their quartiles. Arguments select servers.
 `deployed hop` measures the same through Caddy.
 """
 
@@ -18,8 +18,8 @@ from tests.benchmarks.deployed_cpu import process_ms
 from tests.benchmarks.sides import new_cluster
 from tests.support.node import Node
 
-ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "20"))
-TURN = 0.5  # seconds
+ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "60"))
+TURN = 0.25  # seconds
 CLIENTS = 4
 ROWS = 10  # one for each query of the page
 TARGET = 0.25  # milliseconds

@@ -258,5 +258,5 @@ def _conditions(figures: dict[str, Any]) -> list[str]:
         f"- **Link:** a round trip took {median(trips):.2f} ms ({min(trips):.2f} to {max(trips):.2f}) without load. "
         "Simulating it took up to",
         f"  {switch[LINKED_NODES]:.0%} of a core for the nodes, and {switch[LINKED_POSTGRESQL]:.0%} for PostgreSQL.",
-        f"- **Other load:** the nine nodes used {figures['idle_cores']:.0%} of a core while they waited for their turn.",
+        f"- **Other load:** the nine nodes used {figures['idle_cores']:.0%} of a core between their turns.",
     ]
