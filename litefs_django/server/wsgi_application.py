@@ -64,7 +64,7 @@ class Application:
                     thread = self._threads.take()
                     stack.callback(self._threads.give_back, thread)
                 response = Response(self._guard.gate, ticket, start_response, thread)
-                response.begin(self._site, environ)
+                response.send(self._site, environ)
                 # The ticket, the body and the thread are needed until gunicorn closes the response.
                 response.cleanup = stack.pop_all()
                 return response

@@ -28,9 +28,9 @@ class Response:
 
     Files and the first block, which fits into the socket, go out directly. A `_Sender` sends the rest.
 
-    The application calls `begin`. gunicorn then iterates over the response, and closes it. Each of these three steps
-    runs in `thread`, or in the caller's thread if `thread` is None. watchdog.py finds the site's code in a stack by the
-    names `_call`, `_produce` and `_close_result`.
+    The application calls `send`. gunicorn then ends the response, and calls `close`. Both run in `thread`, or in the
+    caller's thread if `thread` is None. watchdog.py finds the site's code in a stack by the names `_call`, `_produce`
+    and `_close_result`.
     """
 
     def __init__(
@@ -45,22 +45,25 @@ class Response:
         self._ticket = ticket
         self._start_response = start_response
         self._thread = thread
-        self._connection: object = None  # `begin` sets it
+        self._connection: object = None  # `send` sets it
         self._result: Iterable[bytes] = ()  # the site's return value, until it is closed
         # `_start` sets these two. A generator may call it as late as in its first iteration.
         self._write: Callable[[bytes], None] = _write_too_early
         self._is_file = False
         self._sender: _Sender | None = None
+        self._send_error: BaseException | None = None
         self._close_error: BaseException | None = None  # of closing `_result` early; `close` raises it
 
-    def begin(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
+    def send(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
+        """Call the site, and send its body with WSGI's write(). Yielding it would change threads for each part."""
         environ["wsgi.file_wrapper"] = _File
         self._connection = environ["gunicorn.socket"]
-        self._in_thread(self._call, site, environ)
+        self._in_thread(self._call_and_send, site, environ)
 
     def __iter__(self) -> Iterator[bytes]:
-        """Send the body with WSGI's write(). Yielding it would change threads for each part."""
-        self._in_thread(self._send)
+        """Raise the error of the body only now, so that gunicorn still logs and closes the response."""
+        if self._send_error is not None:
+            raise self._send_error
         return iter(())
 
     def close(self) -> None:
@@ -74,6 +77,13 @@ class Response:
             step(*args)
         else:
             self._thread.submit(step, *args).result()
+
+    def _call_and_send(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
+        self._call(site, environ)
+        try:
+            self._send()
+        except BaseException as error:
+            self._send_error = error
 
     def _call(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
         self._ticket.run_in_this_thread()
