@@ -11,6 +11,7 @@ from urllib.parse import unquote
 WAITED = "Litefs-Waited"  # the header with the seconds that a forwarded request has waited on the first node
 
 MAX_PEEK = 32 << 10  # bytes
+_PEEK_NOW = socket.MSG_PEEK | socket.MSG_DONTWAIT
 # The path and the query must not overlap, or a long line that does not match would take quadratic time.
 _REQUEST_LINE = re.compile(r"([A-Z]+) (/[^ ?#]*)(?:[?#]\S*)? HTTP/1\.[01]")
 # These change the path, or mean that the visitor sends more.
@@ -47,7 +48,7 @@ def peek(connection: socket.socket) -> Head | None:
     Raise EOFError if the client has closed the connection instead.
     """
     try:
-        data = connection.recv(MAX_PEEK, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        data = connection.recv(MAX_PEEK, _PEEK_NOW)
     except OSError:  # nothing has arrived, or gunicorn will find the connection broken
         return None
     if not data:

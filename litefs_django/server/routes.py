@@ -49,8 +49,7 @@ def find_view(method: str, path: str, is_asgi: bool) -> View:
 
 @lru_cache(maxsize=512)
 def _find_view(kind: str, path: str, is_asgi: bool) -> View:
-    language = translation.get_language_from_path(path) if settings.USE_I18N else None
-    with translation.override(language or settings.LANGUAGE_CODE):
+    with translation.override(_language(path) or settings.LANGUAGE_CODE):
         found = _match([get_resolver()], path)
     if found is None:
         return View(f"{kind} (no view)", is_asgi)  # another application may be mounted beside Django
@@ -58,6 +57,13 @@ def _find_view(kind: str, path: str, is_asgi: bool) -> View:
     only_reads = routing.is_marked(pattern.callback, routing.READS)
     is_async = is_asgi and iscoroutinefunction(pattern.callback)
     return View(f"{kind} {route} ({pattern.lookup_str})", is_async, only_reads)
+
+
+def _language(path: str) -> str | None:
+    """Return the language in the path. As in LocaleMiddleware, it counts only with i18n_patterns()."""
+    kinds = {type(entry.pattern) for entry in _loaded_patterns(get_resolver())}
+    # The search is slow for a path without a language.
+    return translation.get_language_from_path(path) if LocalePrefixPattern in kinds else None
 
 
 def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:

@@ -71,6 +71,12 @@ def test_find_view(method: str, url: str, is_asgi: bool, view: View) -> None:
     assert find_view(method, url, is_asgi) == view
 
 
+def test_a_site_without_language_prefixes_needs_no_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(get_resolver(), "url_patterns", [path("de/", page)])
+    monkeypatch.delattr("django.utils.translation.get_language_from_path")
+    assert find_view("GET", "/de/", False) == View(f"GET /de/ ({__name__}.page)")
+
+
 def test_the_urlconf_is_imported_by_a_request() -> None:
     clear_url_caches()
     assert find_view("POST", "/shop/a/", False) == View("POST (unknown view)", may_only_read=True)
