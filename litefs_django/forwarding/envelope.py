@@ -63,7 +63,7 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
     # Servers join repeated headers with a comma, some of them also with a space.
     sealed = envelope.replace(",", "").replace(" ", "")
     compressed = signer.decrypt(sealed, hop)
-    content = json.loads(zlib.decompress(compressed, _RAW))
+    content = json.loads(zlib.decompress(compressed, _RAW).decode())
     headers = dict(received.headers)
     return SignedParts(
         method=received.method,

@@ -21,7 +21,7 @@ from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, StandbyMissing, raise_for_request
 from litefs_django.decorators import never_repeat, runs_on_primary
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.forwarding import error_pages, sending
+from litefs_django.forwarding import error_pages, receiving, sending
 from litefs_django.forwarding.blocking_steps import ReadBody
 from litefs_django.forwarding.error_pages import ErrorPage
 from litefs_django.forwarding.flow import handle
@@ -164,6 +164,20 @@ def test_the_primary_probes_a_sender_whose_body_is_missing(site: Site) -> None:
         request.META["gunicorn.socket"] = connection
         assert isinstance(next(steps), ReadBody)
         assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
+def test_each_connection_gets_its_options_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_options = Mock()
+    monkeypatch.setattr(receiving, "set_tcp_options", set_options)
+    site.script = [("web2", proxy_sends(200))]
+    site.fetch("POST", body=b"x")
+    with site.on("web2"), socket.socket() as first, socket.socket() as second:
+        for connection in (first, first, second):
+            request = RequestFactory().post("/", b"x", "text/plain", headers=dict(site.sent[0].headers))
+            request.META["gunicorn.socket"] = connection
+            with closing(handle(request, holds_thread=True)) as steps:
+                next(steps)
+    assert [call.args for call in set_options.call_args_list] == [(first,), (second,)]
 
 
 charge = Mock(return_value=None)
