@@ -96,6 +96,39 @@ def test_the_view_has_closed_its_connection(reader: Reader) -> None:
     reader.assert_waits_for_txid()
 
 
+def test_an_empty_wal_needs_one_request_to_litefs(
+    pair: Cluster, reader: Reader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = reader.connection.database_file
+    wal_index = reader.connection.connection.transaction.wal_index
+
+    def run_in_other_program(script: str) -> None:
+        with closing(sqlite3.connect(file.path)) as other:
+            other.executescript(f"{script}; PRAGMA wal_checkpoint(TRUNCATE)")
+        assert not wal_index.read_state().frames
+
+    def find_txid() -> int | None:
+        reads = standby_wait.UnconfirmedReads(file, ReceivedFile(tmp_path), wal_index)
+        assert not reads.are_received()
+        return reads.txid
+
+    run_in_other_program("")
+    assert find_txid() == reader.txid
+    with monkeypatch.context() as patch:
+        patch.delattr(DatabaseFile, "last_txid")
+        assert find_txid() == reader.txid
+
+    # Each of the two signs of a later commit is enough.
+    run_in_other_program(INSERT)
+    state = wal_index.read_state()
+    with monkeypatch.context() as patch:
+        patch.setattr(txids, "has_successor", Mock(return_value=False))
+        assert find_txid() == reader.txid + 1
+    run_in_other_program(INSERT)
+    monkeypatch.setattr(wal_index, "read_state", Mock(return_value=state))
+    assert find_txid() == reader.txid + 2
+
+
 def test_the_cookie_includes_later_commits(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(read_your_writes.PositionCookie, "_current_txid")  # it asks LiteFS
     file = reader.connection.database_file

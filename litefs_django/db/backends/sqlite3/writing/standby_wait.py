@@ -164,11 +164,8 @@ class UnconfirmedReads:
     def _find_txid(self) -> int | None:
         """Return the last TXID that the reads may have seen; None while a commit is running that has none yet."""
         file = self.database_file
-        if self._wal_index is not None:
-            self._guess = self._guess_txid(self._wal_index)
-            self._wal_index = None
         try:
-            txid = self._search_txid() if self._guess is None else self._prove(self._guess)
+            txid = self._look_for_txid()
         except MountError as error:
             raise NotOnStandby(str(error).rstrip(".")) from error
         if self._received.grant() != self._grant or not file.node_file.has_valid_lease():
@@ -178,10 +175,16 @@ class UnconfirmedReads:
             raise NotOnStandby("LiteFS has not recorded it")
         return txid
 
-    def _guess_txid(self, wal_index: WalIndex) -> _Guess | None:
-        state = wal_index.read_state()
-        if state is None:
-            return None
+    def _look_for_txid(self) -> int | None:
+        wal_index = self._wal_index
+        self._wal_index = None
+        if wal_index is not None and (state := wal_index.read_state()):
+            if not state.frames:
+                return txids.find_before_log(self.database_file, wal_index, state)
+            self._guess = self._guess_txid(state)
+        return self._search_txid() if self._guess is None else self._prove(self._guess)
+
+    def _guess_txid(self, state: IndexState) -> _Guess | None:
         txid = txids.guess_txid(self.database_file, state)
         if txid is None or txids.has_successor(self.database_file, txid):
             return None

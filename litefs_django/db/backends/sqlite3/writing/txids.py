@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from litefs_django._litefs.databases import transaction_files
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState
+from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 
 
 class _Match(NamedTuple):
-    """The file of `txid` has shown that this transaction led to `state`."""
+    """The transaction `txid` has led to `state`."""
 
     era: object
     state: IndexState
@@ -20,6 +21,8 @@ class _Match(NamedTuple):
 
 # The last one that this process has found for each database.
 _matches: dict[Path, _Match] = {}
+# The same for an empty WAL, by connection: once all connections have closed, a new index can repeat such a state.
+_empty_matches: WeakKeyDictionary[WalIndex, _Match] = WeakKeyDictionary()
 
 
 def _era(file: DatabaseFile) -> object:
@@ -56,9 +59,27 @@ def has_successor(file: DatabaseFile, txid: int) -> bool:
     return transaction_files.has_file(file.settings.data_path, file.path.name, txid + 1)
 
 
+def find_before_log(file: DatabaseFile, wal_index: WalIndex, state: IndexState) -> int:
+    """Return a TXID that covers all that readers see in this state, which has no frames. Raise MountError.
+
+    No file can prove it, so ask LiteFS once for each state. It has recorded each commit before the WAL was emptied.
+    """
+    era = _era(file)
+    match = _empty_matches.get(wal_index)
+    if match is None or (match.era, match.state) != (era, state) or not _is_last_file(file, match.txid):
+        match = _Match(era, state, file.last_txid())
+        _empty_matches[wal_index] = match
+    return match.txid
+
+
+def _is_last_file(file: DatabaseFile, txid: int) -> bool:
+    # Without access to LiteFS's files, there would never be a successor.
+    return transaction_files.has_file(file.settings.data_path, file.path.name, txid) and not has_successor(file, txid)
+
+
 def find_last(file: DatabaseFile, state: IndexState | None) -> int:
     """Return the same as `file.last_txid()`. `state` is the current one. Raise MountError."""
-    if state is None:
+    if state is None or not state.frames:
         return file.last_txid()
     txid = guess_txid(file, state)
     if txid is not None and has_led_to(file, txid, state) and not has_successor(file, txid):

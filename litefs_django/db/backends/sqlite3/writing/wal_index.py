@@ -199,7 +199,7 @@ class WalIndex:
         return None if index is None else _read_header(index)[_COMMITS]
 
     def read_state(self) -> IndexState | None:
-        """Return None if the WAL is empty, or the header is changing or unreadable. Any thread can call this."""
+        """Return None if the header is changing or unreadable. Any thread can call this."""
         index = self._index
         if index is None:
             return None
@@ -214,8 +214,7 @@ class WalIndex:
         header = content[: _HEADER.size]
         if header != content[_HEADER.size :] or _HEADER.unpack(header)[_VERSION] != _KNOWN_VERSION:
             return None
-        state = IndexState(*_STATE.unpack_from(header))
-        return state if state.frames else None
+        return IndexState(*_STATE.unpack_from(header))
 
     def try_to_repair(self) -> None:
         """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
