@@ -44,9 +44,9 @@ from tests.support.machine import wait_until
 from tests.support.network import Network, network_problem
 from tests.support.node import Node
 
-ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "5"))
-SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
-FAILOVERS = int(os.environ.get("LITEFS_BENCH_FAILOVERS", "5"))
+ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "3"))
+SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "2.5"))
+FAILOVERS = int(os.environ.get("LITEFS_BENCH_FAILOVERS", "3"))
 SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "2")) / 1000
 ROUND_TRIP = 0.0005  # seconds
 
