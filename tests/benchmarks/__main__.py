@@ -12,7 +12,7 @@ import django
 
 NAMES = (
     "backup caches commits costs deployed directories distances failover hold hop losses many_files migrations "
-    "queues site sizes strangers uploads versions workers"
+    "operations queues site sizes strangers uploads versions workers"
 )
 
 
