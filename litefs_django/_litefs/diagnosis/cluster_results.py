@@ -33,6 +33,7 @@ class ClusterStatus:
     it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the primary role. `backups`
     has the state of each database's backup.
     `spaces` has the size of each database on `this`, and how much of it is free, by file name.
+    `unreachable` are the voters that are not connected to `this`, and whose machines do not answer at all.
 
     With SYNCHRONOUS_MODE, `standbys` are the nodes that receive each write before it is acknowledged, and `standby`
     is the first one. `alone_since` is the time since which the primary has been writing without one. `hands_over_in`
@@ -51,6 +52,7 @@ class ClusterStatus:
     backups: tuple[BackupReport, ...] = ()
     events: tuple[Event, ...] = ()
     spaces: Mapping[str, Space] = field(default_factory=dict)
+    unreachable: tuple[str, ...] = ()
 
     @property
     def is_healthy(self) -> bool:

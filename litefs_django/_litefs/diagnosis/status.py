@@ -66,6 +66,7 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
         unreplicated=tuple(facts.own.unreplicated),
         backups=tuple(backup_reports(facts)),
         events=tuple(sorted(events)),
+        unreachable=tuple(facts.unreachable),
         spaces=_spaces(settings.data_path),
     )
 

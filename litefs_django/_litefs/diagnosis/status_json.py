@@ -38,6 +38,7 @@ def as_dict(status: ClusterStatus) -> dict[str, Any]:
             }
             for node in status.nodes
         ],
+        "unreachable": status.unreachable,
         "lease": status.lease and asdict(status.lease),
         "standby": status.standby,
         "standbys": status.standbys,

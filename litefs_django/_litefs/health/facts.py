@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from http.client import HTTPException
 from pathlib import Path
@@ -12,7 +15,7 @@ from pathlib import Path
 from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.config.own_litefs import followed_name, is_own_litefs, mount_of
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.config.settings import ClusterConfig, LiteFSSettings, Node
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
@@ -21,7 +24,13 @@ from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.system import host_names
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
+
+# Seconds.
+_OWN_STATUS_WAIT = 0.2  # after this, the other nodes are asked without it
+_LOOKUP_TIMEOUT = 0.1
+_CONNECT_TIMEOUT = 0.75  # a kernel accepts a connection in one round trip, however busy its machine is
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +40,7 @@ class Facts:
     - `reports`: the answer of each data node's LiteFS
     - `supervisors`: by name, of all nodes
     - `clocks`: the lower and upper bound of each other node's clock offset, in seconds; positive if it is ahead
+    - `unreachable`: the voters that are not connected to this node, and whose machines do not answer at all
     - `is_own_litefs`: True if the site runs LiteFS itself; then only this node is known
     - `forwarding_error`: on such a replica, why the primary does not answer at PRIMARY_URL; None if it was not asked
     """
@@ -39,6 +49,7 @@ class Facts:
     reports: Sequence[NodeReport] = ()
     supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
     clocks: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    unreachable: Sequence[str] = ()
     is_own_litefs: bool = False
     forwarding_error: str | None = None
 
@@ -63,6 +74,7 @@ class Facts:
 def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | None = None) -> Facts:
     """Ask all nodes at once, for at most twice `timeout` seconds. With `peers`, SECRET is not needed.
 
+    A voter that is not connected first gets one second to accept a connection, so that a dead one costs no more.
     With a site's own LiteFS, four steps follow each other, and each may take `timeout`.
     """
     peers = peers or peers_from_settings(settings)
@@ -74,11 +86,13 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     patience = timeout + 0.5
     # A witness has no LiteFS to ask for the time. Its clock decides which of two nodes with data is wrong.
     witness_clocks = {}
+    # This must outlast `call_for_each`, so that a supervisor that hangs keeps its entry in `silent`.
+    own = run_in_thread(lambda: _read_own_status(settings, 2 * patience))
+    unreachable = _find_unreachable(cluster, own)
 
     def ask_supervisor(name: str) -> SupervisorStatus:
         if name == cluster.this_name:
-            # This must outlast `call_for_each`, so that a supervisor that hangs keeps its entry in `silent`.
-            return _read_own_status(settings, 2 * patience)
+            return own.result()
         began = time.time()
         status = ask_status(relays, name, patience)
         is_witness = name not in peers.urls
@@ -87,12 +101,46 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
             witness_clocks[name] = (status.time - time.time(), status.time - began)
         return status
 
-    names = list(relays.urls)
-    reports = run_in_thread(lambda: ask_all_nodes(peers, list(peers.urls), timeout))
-    clocks = run_in_thread(lambda: clock_offsets(peers, [node.name for node in cluster.others], timeout))
-    silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in names}
-    supervisors = silent | call_for_each(names, ask_supervisor, patience)
-    return Facts(settings, reports.result(), supervisors, clocks.result() | witness_clocks)
+    def to_ask(names: Iterable[str]) -> list[str]:
+        return [name for name in names if name not in unreachable]
+
+    reports = run_in_thread(lambda: ask_all_nodes(peers, to_ask(peers.urls), timeout))
+    clocks = run_in_thread(lambda: clock_offsets(peers, to_ask(node.name for node in cluster.others), timeout))
+    silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in relays.urls}
+    supervisors = silent | call_for_each(to_ask(relays.urls), ask_supervisor, patience)
+    by_name = unreachable | {report.name: report for report in reports.result()}
+    in_order = [by_name[name] for name in peers.urls]
+    return Facts(settings, in_order, supervisors, clocks.result() | witness_clocks, list(unreachable))
+
+
+def _find_unreachable(cluster: ClusterConfig, own: Future[SupervisorStatus]) -> dict[str, NodeReport]:
+    """Return a report of each voter that Raft has lost, and whose machine neither accepts nor refuses a connection."""
+    wait([own], _OWN_STATUS_WAIT)
+    lease = own.result().lease if own.done() else None
+    if lease is None:
+        return {}
+    lost = {node.name: node for node in cluster.nodes if node.name in {*lease.members} - {*lease.reachable}}
+    found = call_for_each(lost, lambda name: _try_connection(lost[name]), _CONNECT_TIMEOUT + 2 * _LOOKUP_TIMEOUT)
+    return {name: report for name, report in found.items() if report is not None}
+
+
+def _try_connection(node: Node) -> NodeReport | None:
+    """Return the report of a node whose machine does not answer, or None if it may."""
+    try:
+        addresses = host_names.resolve(node.address, _LOOKUP_TIMEOUT)
+    except OSError:
+        return None
+    if len(addresses) > 1:  # one that is silent proves nothing
+        return None
+    try:
+        socket.create_connection((addresses[0], node.relay_port), _CONNECT_TIMEOUT).close()
+    except TimeoutError:
+        error_text = f"{node.relay_url} did not answer within {_CONNECT_TIMEOUT:g} s."
+        return NodeReport(name=node.name, error=error_text, has_timed_out=True)
+    except OSError as error:
+        if error.errno == errno.EHOSTUNREACH:
+            return NodeReport(name=node.name, error=f"{node.relay_url} did not answer: {error.strerror}.")
+    return None
 
 
 def _gather_own_facts(settings: LiteFSSettings, peers: Peers, timeout: float) -> Facts:

@@ -28,7 +28,7 @@ from litefs_django.deploy.rollout.installing import read_stored
 from litefs_django.deploy.rollout.switching import needing_restart
 from litefs_django.deploy.rollout.upgrading import too_old
 
-_SHORT_WAIT = 2.5  # seconds for a machine that the other machines cannot reach either
+_SHORT_WAIT = 1.25  # seconds, at least, for a machine that the other machines cannot reach either
 _SERVER_STATES = {
     "serving": "serves pages",
     "starting": "is starting its server",
@@ -86,7 +86,7 @@ def _survey(cluster: Cluster) -> None:
     wait(greetings.values(), timeout=max(0.0, deadline - time.monotonic()))
     for machine, greeting in greetings.items():
         try:
-            if not greeting.done() and early.has_lost(machine.name):
+            if not greeting.done() and machine.name in early.unreachable:
                 raise Unreachable(f"{machine} answers neither this computer nor the other machines.")
             greeting.result()
         except Unreachable as error:

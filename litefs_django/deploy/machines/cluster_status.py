@@ -42,6 +42,7 @@ class Status:
 
     nodes: Sequence[Node] = ()
     lease: Lease | None = None  # None unless that node runs
+    unreachable: Sequence[str] = ()  # the voters whose machines do not answer that node at all
     standbys: Sequence[str] = ()
     alone_since: str | None = None  # None unless the primary saves without a standby
     problems: Sequence[Problem] = ()

@@ -114,7 +114,7 @@ def test_a_witness_decides_between_two_clocks(monkeypatch: pytest.MonkeyPatch) -
     settings = parse_settings({"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "a", "NODES": nodes}, {})
     module = gather_facts.__module__
     monkeypatch.setattr(f"{module}._read_own_status", lambda *_: SupervisorStatus())
-    monkeypatch.setattr(f"{module}.ask_all_nodes", lambda *_: [])
+    monkeypatch.setattr(f"{module}.ask_all_nodes", lambda *_: [PRIMARY, REPLICA])
     monkeypatch.setattr(f"{module}.clock_offsets", lambda *_: {"b": (3599.5, 3600.5)})
     monkeypatch.setattr(f"{module}.ask_status", lambda *_: SupervisorStatus(time=time.time() + 3600))
     assert [node for id, node in ids(gather_facts(settings, 30)) if id == "clock-wrong"] == ["a"]

@@ -256,12 +256,15 @@ def test_the_advice_of_a_node_keeps_the_deployment(owner: Owner, monkeypatch: py
     assert output.endswith("manage.py litefs_deploy --deployment=staging restart web2")
 
 
-@pytest.mark.parametrize("is_alive", [True, False])
+@pytest.mark.parametrize("state", ["running", "stopped", "off"])
 def test_ssh_is_awaited_only_if_the_machine_may_be_alive(
-    owner: Owner, monkeypatch: pytest.MonkeyPatch, is_alive: bool
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     world, ended = World(3), threading.Event()
-    if not is_alive:
+    is_alive = state != "off"
+    if state == "stopped":
+        owner.run(world, "stop web1")
+    elif state == "off":
         world.cut_power("web1")
     read = Machine.read_facts
 
@@ -278,4 +281,4 @@ def test_ssh_is_awaited_only_if_the_machine_may_be_alive(
         code, output = owner.run(world, "status")
     finally:
         ended.set()
-    assert (code, "answers neither this computer nor" in output) == ((0, False) if is_alive else (1, True))
+    assert (code, "answers neither this computer nor" in output) == (int(state != "running"), not is_alive)

@@ -341,7 +341,9 @@ class World:
         down = [it["name"] for it in nodes if not it["answers"]]
         problems = [{"message": f"{it} is down.", "id": "node-down", "node": it} for it in down]
         voters = {it: it in peers for it in sorted(self.members)}
-        return {"nodes": nodes, "lease": {"voters": voters, "votes": True}, "alone_since": None, "problems": problems}
+        unreachable = [it for it in voters if not self.disks[it].is_on]
+        lease = {"voters": voters, "votes": True}
+        return {"nodes": nodes, "lease": lease, "unreachable": unreachable, "alone_since": None, "problems": problems}
 
     def switch(self, disk: Disk, id: str, previous: str, generation: str, *, publishes: bool = False) -> None:
         disk.current, disk.previous = id, previous
