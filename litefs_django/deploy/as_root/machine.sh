@@ -240,13 +240,6 @@ explain_times() {
     done
 }
 
-# Prints the Unix time of this second, and returns when it has ended.
-pass_second() {
-    local second=$EPOCHSECONDS
-    while ((EPOCHSECONDS == second)); do sleep 0.02; done
-    echo "$second"
-}
-
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() {
@@ -891,17 +884,9 @@ published_by() {
         "https://$1/litefs/generation"
 }
 
-# import_restored ID FILE...: replaces these databases by those that the task restore_copies has made.
-import_restored() {
-    local file
-    for file in "${@:2}"; do
-        run "$1" python manage.py litefs_import --noinput -- "$file" "$STATE/restored/${file##*/}" || return
-    done
-}
-
-# import_restored_with_uploads ID FILE...: also moves the uploads in these databases into the shared directory.
-import_restored_with_uploads() {
-    import_restored "$@" || return
+# then_move_uploads ID FUNCTION ...: after a restore, moves the uploads in its databases into the shared directory.
+then_move_uploads() {
+    "${@:2}" || return
     run "$1" python manage.py litefs_deploy --task=move_uploads <<< '{}' > /dev/null
 }
 

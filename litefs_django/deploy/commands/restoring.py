@@ -177,9 +177,11 @@ class Restore:
                 self._record_undo()
 
         with console.step("Replacing the data, while writes wait"):
-            function = "import_restored_with_uploads" if has_uploads else "import_restored"
-            call = Call((function, self.current, *copies.files))
-            console.note(change_data(self._cluster, console, self._history, primary, call, before_import))
+            call = Call.of_task(self.current, "import_restored", {"files": copies.files})
+            if has_uploads:
+                call = Call(("then_move_uploads", self.current, *call.words), call.data)
+            output = change_data(self._cluster, console, self._history, primary, call, before_import)
+            console.note(output.partition(layout.RESULT)[0].strip())
             self._print_undo()  # now, because the site may fail with the restored data
             switch.verify()
         return switch
@@ -225,8 +227,7 @@ class Restore:
         if is_copy_name(intent.moment):
             second = self._keep_present_data(intent.databases)
         else:
-            # A restore can select only whole seconds, so the import must begin in a later second than the last write.
-            second = int(self.primary.ask("pass_second"))
+            second = int(self.primary.ask("date", "+%s"))  # the import waits for its end
         self._cluster.store_intent(replace(intent, undo_second=second))
 
     def _keep_present_data(self, databases: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""The tasks of a restore: two make the files to import, from the backup or a kept copy, and one checks the undo."""
+"""The tasks of a restore: they make the files from the backup or a kept copy, import them, and check the undo."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import DatabaseError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
@@ -19,15 +19,18 @@ from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotI
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.db.command_output import as_sentence
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.db.moments import format_moment, parse_moment
 from litefs_django.db.restoring import describe_restored, local_page_count, offering_moments, open_store
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, NO_BACKUP, copy_name
+from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, NO_BACKUP, copy_name, is_copy_name
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.copy_store import CopyStore
+from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.deploy.on_machine.migrations import known_migrations
 from litefs_django.directories import database
 
@@ -36,6 +39,7 @@ if TYPE_CHECKING:
 
 _RESTORE = "litefs_deploy restore"  # what the user types before a time
 _PAUSE = 0.5  # seconds
+_CLOCK_INTERVAL = 0.02  # seconds
 _END_OF_SECOND = 0.999  # the backup's times are in milliseconds
 
 
@@ -157,6 +161,16 @@ def find_later_migrations(alias: str, copy: Path) -> list[str]:
     with suppress(DatabaseError):  # the present data may be damaged
         known.update(".".join(key) for key in MigrationRecorder(connections[alias]).applied_migrations())
     return [name for name in applied_then if name not in known]
+
+
+def import_restored(files: list[str]) -> None:
+    """Replace the databases at these paths on the mount by the files that `restore_copies` or `restore_kept` made."""
+    intent = Intent.parse(read_text(layout.INTENT))
+    if intent and not is_copy_name(intent.moment):
+        # The undo can select only whole seconds of the backup. The limit is for a clock that was set back.
+        wait_for(lambda: time.time() >= intent.undo_second + 1, timeout=1, pause=_CLOCK_INTERVAL)
+    for file in files:
+        call_command("litefs_import", file, layout.RESTORED / Path(file).name, interactive=False)
 
 
 def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, object]:

@@ -33,7 +33,7 @@ from litefs_django.deploy.on_machine.rehearsal import (
     rehearse_restored,
     visit_copy,
 )
-from litefs_django.deploy.on_machine.restore_tasks import check_undo, restore_copies, restore_kept
+from litefs_django.deploy.on_machine.restore_tasks import check_undo, import_restored, restore_copies, restore_kept
 from litefs_django.deploy.on_machine.restored_data import inspect_restored, record_key
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
@@ -145,6 +145,7 @@ _ALL: list[Callable[..., object]] = [
     database_files,
     databases_with_tables,
     drop_tables,
+    import_restored,
     inspect_restored,
     is_migrated,
     keeping.keep_before_restore,

@@ -75,6 +75,7 @@ class Command(LiteFSCommand):
                 checked = _verify(database, _expected_rows(content, source), done, progress)
         with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
             _checkpoint(database, progress)  # after the temporary copies are deleted: it needs their space
+        database.close()  # a restore may import a thousand databases, which cannot all be open at once
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
         if old_size - content.size >= _MUCH_SPACE:
             self.log(f"The database keeps its size of {format_size(old_size)}. litefs_shrink makes it smaller.")

@@ -11,6 +11,10 @@ import pytest
 from django.db import DatabaseError
 from django.db.migrations.recorder import MigrationRecorder
 
+from litefs_django._litefs.system import waiting
+from litefs_django.deploy import layout
+from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.kept_copy import DAILY, copy_name
 from litefs_django.deploy.on_machine import restore_tasks
 
 
@@ -25,3 +29,20 @@ def test_damaged_present_data_does_not_stop_a_restore(tmp_path: Path, monkeypatc
     monkeypatch.setattr(MigrationRecorder, "applied_migrations", present)
     assert restore_tasks.find_later_migrations("default", tmp_path / "copy") == []
     assert restore_tasks.find_later_migrations("default", tmp_path / "copy") == ["shop.0002"]
+
+
+@pytest.mark.parametrize(("moment", "earliest"), [("2027-01-01 12:00:00+00:00", 101), (copy_name(DAILY, 1), 100)])
+def test_an_import_follows_the_second_of_its_undo(
+    moment: str, earliest: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A mock stands in for litefs_import. A kept copy has its own undo."""
+    clock = Mock(time=Mock(return_value=100), monotonic=lambda: 0)
+    clock.sleep = lambda seconds: clock.time.configure_mock(return_value=101)
+    imports = []
+    monkeypatch.setattr(layout, "INTENT", tmp_path / "intent.json")
+    layout.INTENT.write_text(Intent(target="a", moment=moment, undo_second=100).as_json())
+    for module in (restore_tasks, waiting):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(restore_tasks, "call_command", lambda *words, **_: imports.append((words[2], clock.time())))
+    restore_tasks.import_restored(["/mount/a", "/mount/b"])
+    assert imports == [(layout.RESTORED / "a", earliest), (layout.RESTORED / "b", earliest)]

@@ -304,7 +304,7 @@ class World:
             case "status":
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
-        constants |= dict.fromkeys(["pass_second", "date"], str(self.position))  # each write takes a second
+        constants["date"] = str(self.position)  # each write takes a second
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
@@ -377,9 +377,6 @@ class World:
                 self.change(name, tuple(arguments[3:]), data)
                 self.point(name, "switch after the change of the data")
                 self.switch(disk, *arguments[:3], publishes=True)
-            case "import_restored":
-                for file in arguments[1:]:
-                    self.import_restored(name, file)
             case "run":
                 return self.run(name, arguments[0], arguments[1:], data)
             case "start_instead" | "bootstrap":
@@ -463,9 +460,7 @@ class World:
         if command[-1].startswith("--task="):
             assert isinstance(data, bytes)
             return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data)))}"
-        if "litefs_import" in command:
-            self.import_restored(name, command[-2])
-        elif "litefs_promote" in command and name in self.candidates():
+        if "litefs_promote" in command and name in self.candidates():
             self.primary = name
         elif "litefs_members" in command:
             option, _, member = command[-1].partition("=")
@@ -482,6 +477,8 @@ class World:
                 self.write(name, f"unapply {migration}")
                 self.applied = [it for it in self.applied if it != migration]
                 self.undone.add(migration)
+        for file in arguments["files"] if task == "import_restored" else ():
+            self.import_restored(name, file)
         if task == "rehearse_restored" and self.fails_on_restored_data:
             raise Failed("needs a row")
         if task == "restore_kept" and arguments["name"] not in map(_name, self.disks[name].copies):
