@@ -42,7 +42,10 @@ if sys.platform != "win32":  # there, the command runs only without LiteFS
     from litefs_django.db.backends.sqlite3.database_file import Role
     from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
-_PAUSE = 0.5  # seconds between two attempts
+# Seconds between two attempts. The first pauses are short, because writes may wait for a small migration.
+_FIRST_PAUSE = 0.05
+_PAUSE_GROWTH = 1.2
+_LONGEST_PAUSE = 0.5
 # Seconds between two lines that say what a replica still waits for. It changes with every migration.
 _LOG_INTERVAL = 10.0
 _PROMOTION_DELAY = 2.0  # seconds between two questions whether the primary will migrate
@@ -143,6 +146,7 @@ class Command(LiteFSCommand):
         # A person gets an error if the doubt lasts. A node that is starting, or a command with --timeout, waits on.
         doubt_timeout = _DOUBT_TIMEOUT if timeout == math.inf and not is_supervised() else math.inf
         earlier_failures = _failures(alias)
+        pause = _FIRST_PAUSE
         while True:
             database = cast(DatabaseWrapper, connections[alias])  # `_failures` has discarded the last one
             if reason := self._find_earlier_doubt(database):
@@ -160,7 +164,8 @@ class Command(LiteFSCommand):
             if may_promote and now >= next_promotion:
                 has_tried = self._try_to_promote(alias)
                 next_promotion = now + (_PROMOTION_RETRY if has_tried else _PROMOTION_DELAY)
-            time.sleep(_PAUSE)
+            time.sleep(pause)
+            pause = min(pause * _PAUSE_GROWTH, _LONGEST_PAUSE)
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures).message}")

@@ -45,9 +45,11 @@ def test_invalid_settings() -> None:
 def test_a_replica_logs_its_progress_every_ten_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     """The migrations that are missing change with each of them. The clock and the migrations are fakes."""
     clock = [100.0]
+    pauses = []
 
     def sleep(seconds: float) -> None:
         clock[0] += seconds
+        pauses.append(seconds)
 
     reasons = iter([*(f"{count} migrations are missing." for count in range(50, 0, -1)), ""])
     monkeypatch.setattr(litefs_migrate, "time", SimpleNamespace(monotonic=lambda: clock[0], sleep=sleep))
@@ -58,10 +60,11 @@ def test_a_replica_logs_its_progress_every_ten_seconds(monkeypatch: pytest.Monke
     command._migrate_or_wait("default", deadline=1000, timeout=900, may_promote=False)
     assert stdout.getvalue().splitlines() == [
         "Waiting: 50 migrations are missing.",
-        "Waiting: 30 migrations are missing.",
-        "Waiting: 10 migrations are missing.",
+        "Waiting: 21 migrations are missing.",
+        "Waiting: 1 migrations are missing.",
         "Database 'default' has all migrations.",
     ]
+    assert (pauses[0], pauses[-1]) == (0.05, 0.5)  # writes wait until a replica has noticed a small migration
 
 
 @pytest.mark.parametrize(("timeout", "seconds"), [(math.inf, 30), (90, 90)])
