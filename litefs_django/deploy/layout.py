@@ -71,6 +71,7 @@ MIGRATED = Path("/run/litefs-deploy/migrated")  # a generation whose migrations 
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")  # stops WORKERS
 HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")  # stops the server, so requests wait
 HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # the read-only server's source: mount, copy or none
+HOLD_PLAN = Path("/run/litefs-deploy/hold-plan")  # JSON: the next "release", and the "aliases" to copy
 HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # makes /litefs/serving respond with 503
 BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")  # adds --bootstrap to litefs_run
 

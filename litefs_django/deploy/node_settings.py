@@ -13,7 +13,7 @@ from typing import Any
 from django.conf import global_settings
 from django.core.exceptions import ImproperlyConfigured
 
-from litefs_django.deploy import layout, read_only
+from litefs_django.deploy import layout, pausing, read_only
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 SHARED_STORAGE = "litefs_django.files.shared_storage.SharedStorage"
@@ -36,6 +36,7 @@ HTTPS = {
 
 # At the import, because litefs_settings.py imports the site's own settings next, which may write.
 if "LITEFS_DEPLOYED" in os.environ:
+    pausing.pause_at_connections()
     _release = Path(os.environ.get("LITEFS_STATIC_ROOT", "")).parent
     if os.path.exists(_release / layout.READ_ONLY):
         read_only.watch_machine(_release, layout.STATE)

@@ -30,6 +30,7 @@ from django.http import Http404
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
+from litefs_django.deploy import pausing
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.site_log import print_warnings
 
@@ -37,10 +38,12 @@ _HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
 _LOCAL = "127.0.0.1"  # the client of a request that has not passed through Caddy
 
 
-def post_worker_init(worker: object) -> None:
+def post_worker_init(worker: Any) -> None:
     """Signal to server.py that a worker has loaded the application. This is a hook of gunicorn."""
     if path := os.environ.get("LITEFS_READY_FILE"):
         Path(path).touch()
+    if pausing.VARIABLE in os.environ:
+        pausing.pause(pausing.Point.LOADED, worker.notify)
 
 
 def wsgi(path: str) -> Callable[..., Any]:

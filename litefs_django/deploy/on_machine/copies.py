@@ -11,14 +11,14 @@ from pathlib import Path
 from urllib.parse import quote
 
 from django.apps import apps
-from django.core.management import call_command
+from django.core.management import call_command, load_command_class
 from django.db import connections
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django.deploy import layout
+from litefs_django.deploy import layout, pausing
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.directories import copying, database
@@ -40,8 +40,7 @@ def export(
 
     `together_with` is the file name of a further database. All copies then have the same moment.
     """
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(mode=0o700, parents=True)
+    _make_empty_directory(directory)
     wanted = [alias for alias in names() if aliases is None or alias in aliases]
     chosen = [alias for alias in wanted if connections[alias].introspection.table_names()]
     size = sum(_size(alias) for alias in chosen)
@@ -57,6 +56,11 @@ def export(
     return chosen
 
 
+def _make_empty_directory(directory: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700, parents=True)
+
+
 def _require_space(directory: Path, size: int) -> None:
     needed = size + layout.SPARE_SPACE
     free = shutil.disk_usage(directory).free
@@ -67,12 +71,26 @@ def _require_space(directory: Path, size: int) -> None:
 
 
 def copy_for_reading(aliases: list[str] | None) -> None:
-    """Make the copies that the reader serves during a migration. Call this when no machine writes."""
+    """Make the copies that the reader serves during a migration. Call this when no machine writes.
+
+    A preloaded process may call it earlier, and then pauses.
+    """
+    files = {alias: layout.READER_COPY / name for alias, name in names().items() if aliases is None or alias in aliases}
+    # A preloaded reader chooses its databases by these empty files.
+    _make_empty_directory(layout.READER_COPY)
+    for file in files.values():
+        file.touch()
+    # The imports of these two take longer than the copy of a small database.
+    load_command_class("litefs_django", "litefs_export")
+    peers_from_settings(conf.read())
+    pausing.pause(pausing.Point.LOADED)
     catch_up()
-    positions = {alias: node.position(alias) for alias in names()}
-    for alias in export(layout.READER_COPY, aliases, is_checked=False):
-        # The reader compares this position with a visitor's cookie.
-        (layout.READER_COPY / f"{names()[alias]}-pos").write_text(str(positions[alias]))
+    positions = {alias: node.position(alias) for alias in files}
+    export(layout.READER_COPY, files, is_checked=False)
+    for alias, file in files.items():
+        if positions[alias]:
+            # The reader compares this position with a visitor's cookie.
+            Path(f"{file}-pos").write_text(str(positions[alias]))
 
 
 def copy_all() -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 import tempfile
@@ -21,6 +22,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
+from litefs_django._litefs.system.paths import exists
 from litefs_django.db.handed_out.carrying import carry_ids_over
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root.worker_check import read_process
@@ -28,6 +30,8 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import admin_visit, copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
+from litefs_django.deploy.on_machine.machine_files import read_manifest
+from litefs_django.deploy.on_machine.preloading import has_memory_for
 from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
 
@@ -41,6 +45,10 @@ _SAMPLES = 2000  # requests, to measure their time
 # The site starts for the copy, its reader, the migrations and the new server. Each of the two servers counts twice.
 _STARTS = 6
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
+# With preloading, the migrations and the first request still import some code.
+_STARTS_AFTER_PRELOADING = 1
+_STOPS_AFTER_PRELOADING = 1.5
+_PRELOADED_PROCESSES = 15  # the memory that it needs with the first reader, for two workers
 _FEW_PAGES = 100  # a larger commit does more than record a migration
 _SMALL = 10 << 20  # bytes of databases whose copy causes no noticeable delay
 _SCHEMA = "SELECT sql FROM sqlite_master"
@@ -80,9 +88,10 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     """
     # This process has just loaded the site. Each of the processes that a hold starts will need as long.
     start_seconds = _age()
+    restart_seconds = _restart_seconds(start_seconds, is_preloaded=_expects_preloading())
     if not _pending_by_alias():
-        return {"names": [], "flaws": {}, "pause": _restart_seconds(start_seconds)}
-    return _run_isolated(partial(_rehearse, _export, Page(Path(release), domain, path), start_seconds))
+        return {"names": [], "flaws": {}, "pause": restart_seconds}
+    return _run_isolated(partial(_rehearse, _export, Page(Path(release), domain, path), start_seconds, restart_seconds))
 
 
 def rehearse_first(release: str, domain: str, path: str) -> list[str]:
@@ -116,13 +125,18 @@ def visit_copy(page: Page, *, must_migrate: bool = False, trial: Future[Any] | N
 
 def rehearse_exported(release: str, domain: str, path: str) -> dict[str, Any]:
     """Like `rehearse`, in a process that uses the exported databases. Request the page also without migrations."""
+    page = Page(Path(release), domain, path)
+    start_seconds = _age()
+    restart_seconds = _restart_seconds(start_seconds, is_preloaded=False)
     try:
-        return _run_isolated(partial(_rehearse, _copy_exported, Page(Path(release), domain, path), _age()))
+        return _run_isolated(partial(_rehearse, _copy_exported, page, start_seconds, restart_seconds))
     finally:
         connections.close_all()
 
 
-def _rehearse(copy: Callable[[], object], page: Page, start_seconds: float, site: IsolatedSite) -> dict[str, Any]:
+def _rehearse(
+    copy: Callable[[], object], page: Page, start_seconds: float, restart_seconds: float, site: IsolatedSite
+) -> dict[str, Any]:
     """Call `copy`, migrate the copies, and request the page. Return the result of `rehearse`."""
     pending = _pending_by_alias()
     leftovers = {alias: Leftovers(connections[alias], migrations.known_migrations()) for alias in pending}
@@ -156,7 +170,7 @@ def _rehearse(copy: Callable[[], object], page: Page, start_seconds: float, site
         "unknown": sorted(unknown),
         "flaws": flaws,
         "seconds": migrate_seconds,
-        "pause": _restart_seconds(start_seconds) + copy_seconds + cost.seconds,
+        "pause": restart_seconds + copy_seconds + cost.seconds,
         "lock": cost.longest_lock,
         "space": copied_size + growth + cost.space,
     }
@@ -248,8 +262,17 @@ def _changed_aliases(pending: Mapping[str, list[Migration]], changes: Mapping[st
     return [alias for alias in pending if changes[alias].matters or migrations.may_change_rows(alias, pending[alias])]
 
 
-def _restart_seconds(start_seconds: float) -> float:
+def _expects_preloading() -> bool:
+    """Return True if the hold will probably use preloaded processes. Call this before the first query."""
+    has_queried = any(connection.connection is not None for connection in connections.all(initialized_only=True))
+    can_pause = exists(layout.CURRENT) and read_manifest(layout.CURRENT).get("can_pause", False)
+    return can_pause and not has_queried and has_memory_for(_PRELOADED_PROCESSES, like=os.getpid())
+
+
+def _restart_seconds(start_seconds: float, *, is_preloaded: bool) -> float:
     """Return the part of a hold in which processes stop and start."""
+    if is_preloaded:
+        return _STOPS_AFTER_PRELOADING + _STARTS_AFTER_PRELOADING * start_seconds
     return _STOPS + _STARTS * start_seconds
 
 

@@ -6,6 +6,7 @@ which orders.py derives what should run.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import shutil
@@ -13,8 +14,11 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
 from litefs_django._litefs.errors import SupervisorError
@@ -24,18 +28,22 @@ from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
-from litefs_django.deploy.on_machine.machine_files import read_number, without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text, without_site_variables
 from litefs_django.deploy.on_machine.orders import Order, Peers, ReaderSource, ServerState, read_order
+from litefs_django.deploy.on_machine.preloading import Preloaded, Spawn, has_memory_for
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.status_socket import serve_status
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
+from litefs_django.deploy.pausing import Point
 
 logger = logging.getLogger(__name__)
 
 _START_TIMEOUT = 120.0  # seconds
+_PRELOAD_TIMEOUT = 25.0  # for each of two stages; with _START_TIMEOUT, they fit into the 180 s of machine.sh
 _RETRY_DELAY = 30.0  # after a release has failed to start
+_PRELOADED_SIZE = 4  # in readers: two gunicorns, and two commands that are smaller
 _BACKLOG = 4096  # connections
 _READY = "ready"  # begins the name of the file that a gunicorn creates once it has loaded the site
 # gunicorn takes its LISTEN_FDS sockets from descriptor 3 upwards, as systemd passes them (sd_listen_fds(3)).
@@ -47,6 +55,15 @@ class _OrderChanged(Exception):
     """Ends a wait of ServerRunner, which then starts again with the new order."""
 
 
+class _Step(Enum):
+    """The processes that a hold starts, in their order."""
+
+    COPY = auto()
+    READER = auto()
+    MIGRATE = auto()
+    SERVER = auto()
+
+
 def _listen(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
@@ -56,13 +73,65 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
+def _spawn_migrate(release: Path, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    command = [str(release / "run"), "python", "manage.py", "litefs_migrate"]
+    return subprocess.Popen(command, env={**without_site_variables(), **variables})
+
+
+def _spawn_copy(release: Path, aliases: Sequence[str] | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    command = [str(release / "run"), "python", "manage.py", "litefs_deploy", "--task=copy_for_reading"]
+    environment = {**without_site_variables(), **variables}
+    with tempfile.TemporaryFile() as arguments:
+        arguments.write(json.dumps({"aliases": aliases}).encode())
+        arguments.seek(0)
+        return subprocess.Popen(command, env=environment, stdin=arguments, stdout=subprocess.DEVNULL)
+
+
+def _spawn_server(release: Path, listener: socket.socket, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    return _spawn_gunicorn(release, listener, {**variables, "LISTEN_FDS": "2"}, descriptor=_SECOND_SOCKET)
+
+
+def _spawn_reader(release: Path, source: ReaderSource, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    # application.py recognizes a reader by LITEFS_COPY_PATH, even if that is empty.
+    variables = {**variables, "LISTEN_FDS": "1", "LITEFS_COPY_PATH": ""}
+    if source is ReaderSource.COPY:
+        variables["LITEFS_COPY_PATH"] = str(layout.READER_COPY)
+    else:
+        # Writes wait for the last requests of the reader on the mount, and a stream never ends.
+        variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
+    # This socket takes the place of systemd's, so the reader gets requests only from the waiting room.
+    with _listen(_reader_socket(source)) as listener:
+        return _spawn_gunicorn(release, listener, variables, settings=layout.READER_SETTINGS)
+
+
+def _reader_socket(source: ReaderSource) -> Path:
+    return layout.RUN / f"{source}.socket"
+
+
+def _spawn_gunicorn(
+    release: Path,
+    listener: socket.socket,
+    variables: Mapping[str, str],
+    *,
+    descriptor: int = _SOCKET,
+    settings: str = layout.SETTINGS_MODULE,
+) -> subprocess.Popen[bytes]:
+    """Start gunicorn with `listener` as this descriptor."""
+    # Popen can neither renumber a descriptor nor put the child's pid into a variable. So a shell does both,
+    # and gets the listener as its stdin. It also sets the settings module, which `run` would overwrite.
+    script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
+    command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
+    environment = {**without_site_variables(), **variables}
+    return subprocess.Popen(command, env=environment, stdin=listener.fileno(), pass_fds=[_SOCKET])
+
+
 class ServerRunner:
     """Starts and stops processes until they match the order, which a deploy gives through files.
 
     The server is the site's gunicorn. The reader is a second one that cannot write, and answers during a hold.
     A deploy with a hold gives these orders, and waits for each result in SERVER_STATUS or READER_STATUS:
 
-        serving, reader MOUNT   a reader starts beside the server
+        serving, reader MOUNT   a reader starts beside the server, and the later processes are preloaded
         held, reader MOUNT      the room opens, and the server stops
         held, reader COPY       a reader on the copies replaces the one on the mount
         serving, a new release  the new server migrates and starts, takes the waiting requests, and ends the reader
@@ -92,6 +161,8 @@ class ServerRunner:
         self._reader: subprocess.Popen[bytes] | None = None
         self._reader_source = ReaderSource.UNSET  # kept after a failed start, so that it is not repeated
         self._ending: list[subprocess.Popen[bytes]] = []  # have got SIGTERM, but still run
+        self._preloaded: dict[_Step, Preloaded] = {}  # those that are still paused
+        self._owes_copies = False  # True if the deploy leaves the reader's copies to this process
         self._order = self._receive_order()  # the one that is being carried out
 
     def has_server(self) -> bool:
@@ -133,6 +204,9 @@ class ServerRunner:
             self._room.release(has_server=False)
         if order.state != "held" or order.reader is ReaderSource.FORBIDDEN:
             self._end_reader()
+        # Without a deploy, a pinned machine may be held for days.
+        if order.state != "held" or not exists(layout.LOCK_TOKEN):
+            self._discard(*self._preloaded)
         self._end(self._server)
         self._server = None
         self._wait_for_exits()
@@ -171,6 +245,7 @@ class ServerRunner:
                 self._wait_until(self._is_server_gone)
             else:
                 self._reporter.set_server("failed", self._order.release, is_held=False)
+                self._discard(*self._preloaded)
                 self._write_state("failed")
                 self._sleep(_RETRY_DELAY)
 
@@ -199,6 +274,7 @@ class ServerRunner:
         # A reader on the copies is left from the last hold, so its data is out of date.
         if not prepares_hold or self._reader_source is ReaderSource.COPY:
             self._end_reader()
+            self._discard(*self._preloaded)
         self._write_state("serving")
         if prepares_hold:
             self._replace_reader()
@@ -211,18 +287,22 @@ class ServerRunner:
         """Run litefs_migrate, unless the deploy has found nothing to migrate here. Return False if it fails."""
         if self.has_server() and read_number(layout.MIGRATED) == self._order.generation:
             return True
-        command = [str(self._order.release / "run"), "python", "manage.py", "litefs_migrate"]
-        process = subprocess.Popen(command, env=without_site_variables())
+        release = self._order.release
+        return self._await_success(self._resume(_Step.MIGRATE, release) or _spawn_migrate(release, {}))
+
+    def _await_success(self, process: subprocess.Popen[bytes], is_useless: Callable[[], bool] = lambda: False) -> bool:
+        """Wait for the exit, and return True after the code 0. End the process if the wait ends before that."""
         try:
-            self._wait_until(lambda: process.poll() is not None)
+            self._wait_until(lambda: process.poll() is not None or is_useless())
         finally:
             self._end(process)
         return process.returncode == 0
 
     def _replace_server(self) -> bool:
         """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
-        variables = {"LISTEN_FDS": "2"}
-        process = self._start_gunicorn(self._order.release, self._second_socket, variables, descriptor=_SECOND_SOCKET)
+        release = self._order.release
+        spawn = partial(_spawn_server, release, self._second_socket)
+        process = self._resume(_Step.SERVER, release) or self._start_gunicorn(spawn)
         if process is None:
             return False
         self._end(self._server)
@@ -234,29 +314,76 @@ class ServerRunner:
         """Start the reader of the order, with the last server's release, and report the result to the deploy."""
         source = self._order.reader
         if source != self._reader_source and self._last_release is not None:
-            path = layout.RUN / f"{source}.socket"
-            process = self._start_reader(self._last_release, source, path)
-            self._room.reader = path if process else None
+            process = self._start_reader(self._last_release, source)
+            self._room.reader = _reader_socket(source) if process else None
             self._end(self._reader)
             self._reader = process
             self._reader_source = source
+            if source is ReaderSource.MOUNT and process:
+                self._preload(self._last_release, process)
         if source is ReaderSource.COPY:
             # The deploy migrates after this report, so the reader on the mount must be gone by then.
             self._wait_for_exits()
         state = "serving" if self._reader else "failed"
+        if source is ReaderSource.MOUNT:
+            self._owes_copies = _Step.COPY in self._preloaded
+            state = "preloaded" if self._owes_copies else state
         write_atomically(layout.READER_STATUS, f"{source} {state}")
 
-    def _start_reader(self, release: Path, source: ReaderSource, socket_path: Path) -> subprocess.Popen[bytes] | None:
-        # application.py recognizes a reader by LITEFS_COPY_PATH, even if that is empty.
-        variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": ""}
-        if source is ReaderSource.COPY:
-            variables["LITEFS_COPY_PATH"] = str(layout.READER_COPY)
-        else:
-            # Writes wait for the last requests of the reader on the mount, and a stream never ends.
-            variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
-        # This socket takes the place of systemd's, so the reader gets requests only from the waiting room.
-        with _listen(socket_path) as listener:
-            return self._start_gunicorn(release, listener, variables, settings=layout.READER_SETTINGS)
+    def _start_reader(self, release: Path, source: ReaderSource) -> subprocess.Popen[bytes] | None:
+        if source is ReaderSource.MOUNT:
+            self._discard(*self._preloaded)  # of an earlier hold
+        elif self._owes_copies and not self._make_copies(release):
+            return None
+        return self._resume(_Step.READER, release) or self._start_gunicorn(partial(_spawn_reader, release, source))
+
+    def _make_copies(self, release: Path) -> bool:
+        """Run the preloaded task `copy_for_reading`. Return False if it fails."""
+
+        def is_outdated() -> bool:
+            # A deploy that has lost this machine goes on to migrate.
+            return self._peers.newest > self._order.generation
+
+        write_atomically(layout.READER_STATUS, "copying")
+        process = self._resume(_Step.COPY, release)
+        return process is not None and self._await_success(process, is_outdated) and not is_outdated()
+
+    def _preload(self, old: Path, reader: subprocess.Popen[bytes]) -> None:
+        """Start the processes of the hold that the deploy has planned, and wait until they pause."""
+        plan = read_text(layout.HOLD_PLAN)
+        if not plan or not has_memory_for(_PRELOADED_SIZE, like=reader.pid):
+            return
+        fields = json.loads(plan)
+        new = old.with_name(fields["release"])
+        old_manifest = read_manifest(old)
+        new_manifest = read_manifest(new)
+        # The site may use its shared directories while it loads, and new ones are mounted only after the switch.
+        if new_manifest.get("can_pause") and new_manifest.get("shared") == old_manifest.get("shared"):
+            self._preloaded[_Step.MIGRATE] = Preloaded(new, partial(_spawn_migrate, new), Point.CONNECTED)
+            self._preloaded[_Step.SERVER] = Preloaded(new, partial(_spawn_server, new, self._second_socket))
+        if old_manifest.get("can_pause"):
+            self._preloaded[_Step.COPY] = Preloaded(old, partial(_spawn_copy, old, fields["aliases"]))
+        self._await_pauses()
+        if _Step.COPY in self._preloaded:
+            # Only now, because that task creates the files by which the reader chooses its databases.
+            self._preloaded[_Step.READER] = Preloaded(old, partial(_spawn_reader, old, ReaderSource.COPY))
+            self._await_pauses()
+
+    def _await_pauses(self) -> None:
+        """Wait for the preloaded processes, and discard those that have not paused at their point."""
+        self._wait_until(lambda: not any(each.is_loading() for each in self._preloaded.values()), _PRELOAD_TIMEOUT)
+        self._discard(*(step for step, each in self._preloaded.items() if not each.is_usable()))
+
+    def _resume(self, step: _Step, release: Path) -> subprocess.Popen[bytes] | None:
+        """Let the preloaded process for this step and release run. Return it, or None if there is none."""
+        preloaded = self._preloaded.get(step)
+        if preloaded is None or preloaded.release != release or not preloaded.is_usable():
+            return None
+        return self._preloaded.pop(step).resume()
+
+    def _discard(self, *steps: _Step) -> None:
+        for step in steps:
+            self._preloaded.pop(step).discard()
 
     def _end_reader(self) -> None:
         layout.READER_STATUS.unlink(missing_ok=True)
@@ -265,26 +392,13 @@ class ServerRunner:
         self._reader = None
         self._reader_source = ReaderSource.UNSET
 
-    def _start_gunicorn(
-        self,
-        release: Path,
-        listener: socket.socket,
-        variables: dict[str, str],
-        *,
-        descriptor: int = _SOCKET,
-        settings: str = layout.SETTINGS_MODULE,
-    ) -> subprocess.Popen[bytes] | None:
-        """Start gunicorn with `listener` as this descriptor. Return it once it has loaded the site, or else None."""
+    def _start_gunicorn(self, spawn: Spawn) -> subprocess.Popen[bytes] | None:
+        """Start a gunicorn. Return it once it has loaded the site, or else None."""
         for stale in layout.RUN.glob(f"{_READY}*"):
             stale.unlink()
         # Each start has its own name, because a late worker of another start creates its file again.
         ready = layout.RUN / f"{_READY}-{time.monotonic_ns()}"
-        # Popen can neither renumber a descriptor nor put the child's pid into a variable. So a shell does both,
-        # and gets the listener as its stdin. It also sets the settings module, which `run` would overwrite.
-        script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
-        command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
-        environment = without_site_variables() | variables | {"LITEFS_READY_FILE": str(ready)}
-        process = subprocess.Popen(command, env=environment, stdin=listener.fileno(), pass_fds=[_SOCKET])
+        process = spawn({"LITEFS_READY_FILE": str(ready)})
         is_ready = False
         try:
             self._wait_until(lambda: exists(ready) or process.poll() is not None, _START_TIMEOUT)

@@ -57,6 +57,7 @@ class Release:
     replaced_secrets: Sequence[str] = ()
     readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
     has_pylock: bool = False  # releases of machine format 13 and earlier lack that file
+    can_pause: bool = False  # True if its processes follow pausing.py
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     has_backup: bool | None = None  # None if the release does not say
     has_alerts: bool | None = None
@@ -191,6 +192,7 @@ class ReleaseBuilder:
             replaced_secrets=replaced_secrets,
             readers=site.readers,
             has_pylock=True,
+            can_pause=True,
             schedule={_unit(command): command for command in site.deploy.schedule},
             has_backup="backup" in site.extras,
             has_alerts=site.has_alerts,

@@ -31,7 +31,7 @@ def change_data(
     links = intent.switch_arguments
     was_pinned = is_any_pinned(cluster)
     others = [machine for machine in cluster.machines if machine is not primary]
-    with holding(cluster, console, cluster.running):
+    with holding(cluster, console, cluster.running, release=intent.target):
         cluster.read_status()
         before = cluster.positions(primary)
         is_called = False

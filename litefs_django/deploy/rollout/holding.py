@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import json
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from litefs_django._litefs.system.waiting import wait_for
@@ -33,22 +34,37 @@ def primary_and_replicas(cluster: Cluster, machines: Sequence[Machine]) -> tuple
 
 @contextmanager
 def holding(
-    cluster: Cluster, console: Console, machines: Sequence[Machine], aliases: Sequence[str] | None = None
+    cluster: Cluster,
+    console: Console,
+    machines: Sequence[Machine],
+    aliases: Sequence[str] | None = None,
+    *,
+    release: str = "",
 ) -> Iterator[None]:
     """Let writes wait during the block. No code of the site uses the databases with these aliases, by default all.
 
-    Read-only servers answer the other requests from copies.
+    Read-only servers answer the other requests from copies. `release` serves afterwards, by default the current one.
     """
+
+    def start_on_mount(machine: Machine) -> str:
+        plan = {"release": release or machine.facts.current, "aliases": aliases}
+        return machine.change("start_reader", "mount", json.dumps(plan))
+
+    def start_on_copies(machine: Machine) -> str:
+        source = "copy" if on_mount[machine] == "preloaded" else _copy_for_reader(machine, console, aliases)
+        return machine.change("start_reader", source)
+
     servers = [machine for machine in machines if not machine.is_witness]
     cluster.each(Machine.read_facts, servers, may_die=True)
     able = [machine for machine in servers if can_serve_reads(machine)]
-    readers = _start_readers(cluster, able, lambda machine: "mount")
+    on_mount = cluster.each(start_on_mount, able, may_die=True)
     cluster.each(lambda machine: machine.change("hold_workers"), servers, may_die=True)
     # The primary serves until the replicas have finished the requests that they forward.
     for group in reversed(primary_and_replicas(cluster, servers)):
         cluster.each(lambda machine: machine.change("hold_requests"), group, may_die=True)
-    readers = _start_readers(cluster, readers, lambda machine: _copy_for_reader(machine, console, aliases))
-    failed = [machine for machine in able if machine not in readers and machine not in cluster.absent]
+    readers = [machine for machine, state in on_mount.items() if state != "failed"]
+    on_copies = cluster.each(start_on_copies, readers, may_die=True)
+    failed = [machine for machine in able if on_copies.get(machine) != "serving" and machine not in cluster.absent]
     if failed:
         console.note(
             f"Warning: no read-only server runs on {names(failed)}, so reads wait there, too. See `litefs_deploy logs`."
@@ -56,12 +72,6 @@ def holding(
     # After an error, the hold ends with the deploy's lock.
     yield
     cluster.each(lambda machine: machine.change("end_hold"), servers, may_die=True)
-
-
-def _start_readers(cluster: Cluster, machines: Sequence[Machine], source: Callable[[Machine], str]) -> list[Machine]:
-    """Start a read-only server on each machine, with the databases of its `source`. Return those where it runs."""
-    states = cluster.each(lambda machine: machine.change("start_reader", source(machine)), machines, may_die=True)
-    return [machine for machine, state in states.items() if state == "serving"]
 
 
 def _copy_for_reader(machine: Machine, console: Console, aliases: Sequence[str] | None) -> str:

@@ -116,10 +116,14 @@ class Switch:
         self, title: str, while_held: Callable[[], None] = lambda: None, aliases: Sequence[str] | None = None
     ) -> None:
         """Stop the old release everywhere before the new one migrates these databases. Writes wait meanwhile."""
+
+        def switch(machine: Machine) -> None:
+            machine.change("switch_and_publish", *self._intent.switch_arguments)
+
         with self._console.step(title):
-            with holding(self._cluster, self._console, self._running, aliases):
+            with holding(self._cluster, self._console, self._running, aliases, release=self.release.id):
                 while_held()
-                self._cluster.each(partial(self._switch, function="switch_and_publish"), self._running, may_die=True)
+                self._cluster.each(switch, self._running, may_die=True)
             self._await(self._running)
 
     def _switch(self, machine: Machine, function: str = "switch_and_end_hold") -> None:

@@ -305,6 +305,7 @@ def deploy_migration(project: Project, machines: Machines) -> None:
             waiting = threads.submit(request, machines, first, text="has waited")
             assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release - 1] * 3
             assert not waiting.done()
+            assert "loaded" in machines.run(first, "cat /run/litefs-site/pause-*")  # the new server
             assert count_timers(machines, first) == 0
         finally:
             machines.run(first, GO)

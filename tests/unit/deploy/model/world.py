@@ -410,7 +410,8 @@ class World:
             case "needs_update":
                 return "" if disk.is_updated else "yes"
             case "start_reader":
-                return "serving"
+                # Only the first machine has the memory for preloading.
+                return "preloaded" if (name, arguments[0]) == ("web1", "mount") else "serving"
             case "written_files":
                 return "[]"
             case "clean":

@@ -1,0 +1,78 @@
+"""Processes that load the site before a hold, so that writes need not wait for that (../DESIGN.md, "Preloading")."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy import layout, pausing
+from litefs_django.deploy.on_machine.machine_files import read_text
+
+_CGROUP = Path("/sys/fs/cgroup")
+# The fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
+_PARENT = 1
+_RESIDENT = 21  # pages
+
+Spawn = Callable[[Mapping[str, str]], subprocess.Popen[bytes]]  # starts a process with these further variables
+
+
+class Preloaded:
+    """A process of `release` that pauses as in ../pausing.py. End the pause with either `resume` or `discard`.
+
+    It is usable only if it pauses at `point`.
+    """
+
+    def __init__(self, release: Path, spawn: Spawn, point: pausing.Point = pausing.Point.LOADED) -> None:
+        self.release = release
+        self._point = point
+        self._file = layout.RUN / f"pause-{time.monotonic_ns()}"
+        self._file.touch()
+        self._process = spawn({pausing.VARIABLE: str(self._file)})
+
+    def is_loading(self) -> bool:
+        return self._process.poll() is None and not read_text(self._file)
+
+    def is_usable(self) -> bool:
+        return self._process.poll() is None and read_text(self._file).split()[:1] == [self._point]
+
+    def resume(self) -> subprocess.Popen[bytes]:
+        self._file.unlink()
+        return self._process
+
+    def discard(self) -> None:
+        """End the process in the background. It stays paused until then."""
+        self._file.write_text(pausing.DISCARDED)
+        self._process.terminate()
+        run_in_thread(self._remove_after_exit)
+
+    def _remove_after_exit(self) -> None:
+        # A gunicorn that was killed may have left workers, which must not run.
+        if self._process.wait() != -signal.SIGKILL:
+            self._file.unlink()
+
+
+def has_memory_for(count: int, *, like: int) -> bool:
+    """Return True if so many processes fit into the free memory, each like the one with this id and its children."""
+    pages = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # it has exited
+            fields = path.read_bytes().rpartition(b")")[2].split()
+            if like in (int(path.parent.name), int(fields[_PARENT])):
+                pages += int(fields[_RESIDENT])
+    return count * pages * os.sysconf("SC_PAGESIZE") < _free_memory()
+
+
+def _free_memory() -> int:
+    """Return the bytes that new processes can use. A container may see more in /proc than it has."""
+    (kilobytes,) = re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())
+    free = 1024 * int(kilobytes)
+    with suppress(ValueError):  # there is no limit
+        free = min(free, int(read_text(_CGROUP / "memory.max")) - int(read_text(_CGROUP / "memory.current")))
+    return free
