@@ -240,13 +240,6 @@ explain_times() {
     done
 }
 
-# Prints the Unix time of this second, and returns when it has ended.
-pass_second() {
-    local second=$EPOCHSECONDS
-    while ((EPOCHSECONDS == second)); do sleep 0.02; done
-    echo "$second"
-}
-
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() {
@@ -891,17 +884,9 @@ published_by() {
         "https://$1/litefs/generation"
 }
 
-# import_restored ID FILE...: replaces these databases by those that the task restore_copies has made.
-import_restored() {
-    local file
-    for file in "${@:2}"; do
-        run "$1" python manage.py litefs_import --noinput -- "$file" "$STATE/restored/${file##*/}" || return
-    done
-}
-
-# import_restored_with_uploads ID FILE...: also moves the uploads in these databases into the shared directory.
-import_restored_with_uploads() {
-    import_restored "$@" || return
+# then_move_uploads ID FUNCTION ...: after a restore, moves the uploads in its databases into the shared directory.
+then_move_uploads() {
+    "${@:2}" || return
     run "$1" python manage.py litefs_deploy --task=move_uploads <<< '{}' > /dev/null
 }
 
@@ -1067,11 +1052,14 @@ hold_requests() {
     done
 }
 
-# start_reader mount|copy|none: prints "serving" or "failed". After the last two, no server of the site uses the mount.
+# start_reader mount PLAN, or start_reader copy|none: prints "serving" or "failed", or "preloaded" for a reader on the
+# mount whose node will make the copies itself. After "copy" and "none", no server of the site uses the mount.
 start_reader() {
     local source state
+    (($# == 1)) || write "$DEPLOY/hold-plan" <<< "$2"
     write "$DEPLOY/hold-reader" <<< "$1"
     until read -r source state <<< "$(from_site "$RUN/reader")"; [ "$source" = "$1" ]; do
+        [[ $source != copying || ! -e $RUN/server ]] || SECONDS=0 # a copy has no time limit while the node runs
         ((SECONDS < 180)) || fail "The server for reads has not started within 3 minutes."
         sleep 0.05
     done

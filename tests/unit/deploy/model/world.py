@@ -304,7 +304,7 @@ class World:
             case "status":
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
-        constants |= dict.fromkeys(["pass_second", "date"], str(self.position))  # each write takes a second
+        constants["date"] = str(self.position)  # each write takes a second
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
@@ -341,7 +341,9 @@ class World:
         down = [it["name"] for it in nodes if not it["answers"]]
         problems = [{"message": f"{it} is down.", "id": "node-down", "node": it} for it in down]
         voters = {it: it in peers for it in sorted(self.members)}
-        return {"nodes": nodes, "lease": {"voters": voters, "votes": True}, "alone_since": None, "problems": problems}
+        unreachable = [it for it in voters if not self.disks[it].is_on]
+        lease = {"voters": voters, "votes": True}
+        return {"nodes": nodes, "lease": lease, "unreachable": unreachable, "alone_since": None, "problems": problems}
 
     def switch(self, disk: Disk, id: str, previous: str, generation: str, *, publishes: bool = False) -> None:
         disk.current, disk.previous = id, previous
@@ -375,9 +377,6 @@ class World:
                 self.change(name, tuple(arguments[3:]), data)
                 self.point(name, "switch after the change of the data")
                 self.switch(disk, *arguments[:3], publishes=True)
-            case "import_restored":
-                for file in arguments[1:]:
-                    self.import_restored(name, file)
             case "run":
                 return self.run(name, arguments[0], arguments[1:], data)
             case "start_instead" | "bootstrap":
@@ -411,7 +410,8 @@ class World:
             case "needs_update":
                 return "" if disk.is_updated else "yes"
             case "start_reader":
-                return "serving"
+                # Only the first machine has the memory for preloading.
+                return "preloaded" if (name, arguments[0]) == ("web1", "mount") else "serving"
             case "written_files":
                 return "[]"
             case "clean":
@@ -461,9 +461,7 @@ class World:
         if command[-1].startswith("--task="):
             assert isinstance(data, bytes)
             return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data)))}"
-        if "litefs_import" in command:
-            self.import_restored(name, command[-2])
-        elif "litefs_promote" in command and name in self.candidates():
+        if "litefs_promote" in command and name in self.candidates():
             self.primary = name
         elif "litefs_members" in command:
             option, _, member = command[-1].partition("=")
@@ -480,6 +478,8 @@ class World:
                 self.write(name, f"unapply {migration}")
                 self.applied = [it for it in self.applied if it != migration]
                 self.undone.add(migration)
+        for file in arguments["files"] if task == "import_restored" else ():
+            self.import_restored(name, file)
         if task == "rehearse_restored" and self.fails_on_restored_data:
             raise Failed("needs a row")
         if task == "restore_kept" and arguments["name"] not in map(_name, self.disks[name].copies):
