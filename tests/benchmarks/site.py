@@ -38,7 +38,7 @@ from tests.benchmarks.site_sides import NODE_OPTIONS, Side
 from tests.benchmarks.site_visitors import QUERIES, SiteVisitor, Visit, take_turn
 from tests.benchmarks.slow_syncs import measure_sync, slow_down_syncs
 from tests.faults.actions import without_power
-from tests.faults.rounds import LEASE_TTL
+from tests.faults.rounds import RENEWAL_INTERVAL
 from tests.support.cluster import Cluster
 from tests.support.machine import wait_until
 from tests.support.network import Network, network_problem
@@ -169,7 +169,7 @@ def _measure_failovers(sides: dict[str, Side], clusters: dict[str, Cluster]) -> 
     for number in range(FAILOVERS):
         _log(f"Failover {number + 1} of {FAILOVERS}")
         # The pause depends on the age of the lease, so the failures cover the time between two renewals evenly.
-        since_renewal = LEASE_TTL / 2 * (number + 0.5) / FAILOVERS
+        since_renewal = RENEWAL_INTERVAL * (number + 0.5) / FAILOVERS
         for name, cluster in clusters.items():
             pauses[name].append(_fail_over(sides[name], cluster, since_renewal))
     return pauses
