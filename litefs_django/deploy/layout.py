@@ -47,6 +47,7 @@ EXPORTED = STATE / "exported"  # copies from a release that is too old
 RESTORED = STATE / "restored"
 RESTORED_MOMENTS = STATE / "litefs/restored.json"  # from litefs_recover
 READER_COPY = STATE / "reader_copy"
+UNCOPIED = ".uncopied"  # in READER_COPY, while its files are still empty
 
 RUN = Path("/run/litefs-site")
 SERVER_STATUS = RUN / "server"

@@ -133,6 +133,11 @@ class Restore:
         console = self._console
         primary = self.primary
         release = self._install(self.current)
+        if not release.can_pause:  # the same releases lack the task `import_restored`
+            raise DeployError(
+                "The site's release has an earlier litefs_django, which this version cannot restore. Nothing has "
+                "changed. Deploy the same code once with this version, or restore with the earlier one."
+            )
         is_from_copy = is_copy_name(self.moment)
         if is_from_copy:
             fetch_copy(self._cluster, console, self.moment, primary, self._temporary)

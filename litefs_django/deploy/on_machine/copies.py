@@ -78,7 +78,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
     files = {alias: layout.READER_COPY / name for alias, name in names().items() if aliases is None or alias in aliases}
     # A preloaded reader chooses its databases by these empty files.
     _make_empty_directory(layout.READER_COPY)
-    for file in files.values():
+    for file in (*files.values(), layout.READER_COPY / layout.UNCOPIED):
         file.touch()
     # The imports of these two take longer than the copy of a small database.
     load_command_class("litefs_django", "litefs_export")
@@ -88,6 +88,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
     positions = {alias: node.position(alias) for alias in files}
     export(layout.READER_COPY, files, is_checked=False)
     for alias, file in files.items():
+        file.touch()  # `export` skips a database without tables
         if positions[alias]:
             # The reader compares this position with a visitor's cookie.
             Path(f"{file}-pos").write_text(str(positions[alias]))

@@ -333,7 +333,11 @@ class ServerRunner:
     def _start_reader(self, release: Path, source: ReaderSource) -> subprocess.Popen[bytes] | None:
         if source is ReaderSource.MOUNT:
             self._discard(*self._preloaded)  # of an earlier hold
-        elif self._owes_copies and not self._make_copies(release):
+        elif self._owes_copies:
+            if not self._make_copies(release):
+                return None
+        elif source is ReaderSource.COPY and exists(layout.READER_COPY / layout.UNCOPIED):
+            # This process has restarted since it preloaded the task, so nobody makes the copies.
             return None
         return self._resume(_Step.READER, release) or self._start_gunicorn(partial(_spawn_reader, release, source))
 

@@ -197,6 +197,13 @@ def test_a_reader_needs_its_copies(hold: Hold, fault: str) -> None:
     assert reader.resume.called is not bool(fault)
 
 
+def test_a_restarted_runner_starts_no_reader_on_empty_files(hold: Hold) -> None:
+    layout.READER_COPY.mkdir()
+    (layout.READER_COPY / layout.UNCOPIED).touch()
+    layout.HOLD_REQUESTS.touch()
+    assert hold.start_reader(ReaderSource.COPY) == "copy failed"
+
+
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_the_end_of_the_lock_discards_all(hold: Hold, is_pinned: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     hold.start_reader(ReaderSource.MOUNT)

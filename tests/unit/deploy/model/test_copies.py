@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from litefs_django.deploy.commands.restoring import Restore
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import RESTORE_COPY, prepare
 from tests.unit.deploy.model.world import World, code_of
@@ -66,3 +68,12 @@ def test_damaged_present_data_does_not_stop_a_restore(owner: Owner) -> None:
     assert code == 0
     assert "the present data cannot be kept as a copy" in output
     assert "To undo" not in output
+
+
+def test_a_release_without_the_task_is_refused_before_any_change(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = prepare(owner, 3, "B")
+    install = Restore._install
+    monkeypatch.setattr(Restore, "_install", lambda *args: replace(install(*args), can_pause=False))
+    code, output = owner.run(world, RESTORE_COPY)
+    assert (code, world.restored) == (1, set())
+    assert "Deploy the same code once with this version" in output

@@ -60,7 +60,7 @@ def settings_text(names: tuple[str, ...]) -> str:
 def pack(code: str, names: tuple[str, ...]) -> Release:
     id = code + "".join(name[-1] for name in names if not is_witness(name))
     fields: dict[str, Any] = {"venv": code, "packages": [], "workers": [], "domain": DOMAIN, "check_path": "/"}
-    release, archive = Release(id=id, fingerprint=id, nodes=sorted(names), **fields), io.BytesIO()
+    release, archive = Release(id=id, fingerprint=id, nodes=sorted(names), can_pause=True, **fields), io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         files = {"release.json": json.dumps(asdict(release)), "site/litefs_settings.py": settings_text(names)}
         for name, text in files.items():
