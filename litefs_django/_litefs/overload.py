@@ -72,13 +72,13 @@ def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], h
 
 
 def record_progress(run_path: Path) -> None:
-    """Note that this process has just completed a request other than a health check. Never raise an error."""
+    """Note that this worker has just started, or has worked on a request of the site. Never raise an error."""
     with suppress(OSError):
         (run_path / DIRECTORY / _PROGRESS).touch()
 
 
 def has_made_progress(run_path: Path, seconds: float) -> bool:
-    """Return True if a process has completed a request in the last `seconds`."""
+    """Return True if a worker has called `record_progress` in the last `seconds`."""
     with suppress(OSError):
         return abs(time.time() - (run_path / DIRECTORY / _PROGRESS).lstat().st_mtime) < seconds
     return False

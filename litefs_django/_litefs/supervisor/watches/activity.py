@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.raft.rules.timing import StallDetector
@@ -76,6 +77,18 @@ def find_sleep(pid: int, thread: int) -> tuple[str, ...] | None:
     if fields.get("State", "R").startswith("R"):
         return None
     return fields["voluntary_ctxt_switches"], fields["nonvoluntary_ctxt_switches"]
+
+
+def cpu_seconds(session: int) -> float:
+    """Return the CPU time of the running processes of a session."""
+    ticks = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended
+            # The fields after the process's name: state, parent, group, session, ..., user time, system time.
+            fields = path.read_bytes().rpartition(b")")[2].split()
+            if fields and int(fields[3]) == session:
+                ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def is_stopped(pid: int) -> bool:

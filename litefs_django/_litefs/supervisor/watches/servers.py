@@ -19,6 +19,7 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.children import ChildProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
@@ -36,6 +37,7 @@ TIMEOUT_OF_HANG = 3.5  # the same if the server cannot just be busy
 TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
 START_TIME = 30.0  # for a server to load the project
 RELOAD_TIME = 60.0
+_IDLE_WINDOW = 1.0  # in which a server that hangs uses at most _IDLE_SHARE of a core
 _INTERVAL = 4.0  # between two checks of a server that answers
 _PRIMARY_INTERVAL = 1.0  # the same for the primary's own server
 _RETRY_INTERVAL = 1.0  # from the start of a failed check to the next one
@@ -43,6 +45,8 @@ _MAX_CLOCK_DELAY = 2.0  # the time in a slower response is too inexact
 _COMPLAINT_TIMEOUT = 2.0
 # A node complains after each failed check. Between two complaints lie at most one check and the delivery of both.
 _MAX_COMPLAINT_GAP = TIMEOUT + 2 * _COMPLAINT_TIMEOUT
+
+_IDLE_SHARE = 0.03
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -221,24 +225,24 @@ class OwnServerProbe(ServerProbe):
     def _ask_for_liveness(self, began: float) -> Outcome:
         """Wait as long as a busy server may need. But let a server that surely hangs fail sooner."""
         answer = run_in_thread(partial(self._ask, "liveness", TIMEOUT))
-        timeout = TIMEOUT_OF_HANG
-        while not wait([answer], timeout).done:
-            if self._surely_hangs():
+        wait([answer], TIMEOUT_OF_HANG - _IDLE_WINDOW)
+        while not answer.done() and (server := self._app.application):
+            used = activity.cpu_seconds(server.pid)
+            if not wait([answer], _IDLE_WINDOW).done and self._surely_hangs(server, used):
                 self._judge(Outcome(error="timed out"), self._begin_failure(began), TIMEOUT_OF_HANG)
-            timeout = activity.INTERVAL
         outcome = answer.result()
         if outcome.status is not None:
             # The answer may have come just before the failure began.
             self._end_failure()
         return outcome
 
-    def _surely_hangs(self) -> bool:
-        """Return True if neither a queue nor a slow view explains why the server has not answered for seconds."""
-        server = self._app.application
-        if server is None:
-            return False
+    def _surely_hangs(self, server: ChildProcess, used: float) -> bool:
+        """Return True if no work explains the server's silence. `used` is its CPU time _IDLE_WINDOW ago."""
         if activity.is_stopped(server.pid):
             return True
+        # A view may hold the GIL, or a new worker may be loading the site.
+        if abs(activity.cpu_seconds(server.pid) - used) > _IDLE_SHARE * _IDLE_WINDOW:
+            return False
         run_path = self._config.run_path
         # Only this package's workers record their progress, and they let health checks skip the queue.
         has_own_workers = overload.has_made_progress(run_path, time.monotonic() - server.start_time)

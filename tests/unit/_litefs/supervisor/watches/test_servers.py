@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import os
+import signal
+import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -150,26 +152,28 @@ def test_a_server_that_completes_requests_is_only_busy(
 
 
 @pytest.mark.parametrize(
-    ("is_stopped", "last_progress", "running", "fails_early"),
+    ("is_stopped", "load", "last_progress", "running", "fails_early"),
     [
-        (True, None, Kind.PARTLY_SAVED, True),
-        (False, 60, Kind.PAGE, True),
-        (False, 60, Kind.WRITE, False),
-        (False, 0, Kind.PAGE, False),
-        (False, None, Kind.PAGE, False),
+        pytest.param(True, 0, None, Kind.PARTLY_SAVED, True, id="stopped"),
+        pytest.param(False, 0.01, 60, Kind.PAGE, True, id="our worker hangs"),
+        pytest.param(False, 0.5, 60, Kind.PAGE, False, id="it computes, or loads the site"),
+        pytest.param(False, 0, 60, Kind.WRITE, False, id="it may be in a slow write"),
+        pytest.param(False, 0, 0, Kind.PAGE, False, id="it is busy"),
+        pytest.param(False, 0, None, Kind.PAGE, False, id="another server may be busy"),
     ],
-    ids=["stopped", "our worker hangs", "it may be in a slow write", "it is busy", "another server may be busy"],
 )
 def test_only_a_server_that_surely_hangs_fails_early(
     server: Server,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     is_stopped: bool,
+    load: float,
     last_progress: int | None,
     running: Kind,
     fails_early: bool,
 ) -> None:
     monkeypatch.setattr(activity, "is_stopped", lambda pid: is_stopped)
+    monkeypatch.setattr(activity, "cpu_seconds", lambda session: load * server.now)
     if last_progress is not None:
         (tmp_path / overload.DIRECTORY).mkdir()
         overload.record_progress(tmp_path)
@@ -191,5 +195,13 @@ def test_only_a_server_that_surely_hangs_fails_early(
     with closing(unfinished_requests.RunningRequest(tmp_path)) as request:
         request.count_as(running)
         server.probe.check()
-    assert has_failed[:2] == [False, fails_early]
+    assert has_failed[:3] == [False, False, fails_early]
     assert not server.probe.fault
+
+
+def test_the_cpu_time_of_a_server_includes_its_workers() -> None:
+    with subprocess.Popen(["sh", "-c", "(while :; do :; done) & wait"], start_new_session=True) as master:
+        try:
+            wait_until(lambda: activity.cpu_seconds(master.pid) > 0.05, "its child has computed")
+        finally:
+            os.killpg(master.pid, signal.SIGKILL)
