@@ -21,8 +21,8 @@ LEASE_URL = "http://"
 # Placeholder for LiteFS's URL: the other nodes connect to the relay instead.
 _NOWHERE = "http://127.0.0.1:1"
 
-# LiteFS asks for a renewal after half of its own TTL, which has no other use. So it gets one that is this many seconds
-# shorter than the lease, and asks four times a second for the shortest one.
+# LiteFS asks for a renewal after half of its own TTL. So it gets one that is this many seconds shorter than the lease,
+# and asks four times a second for the shortest one. Below 2 s, it steps down a second after any error of a renewal.
 _EARLY_RENEWAL = 0.8
 
 _AS_REPLICA = {"lease": {"candidate": False, "promote": False}}

@@ -30,7 +30,13 @@ from enum import Enum, auto
 from litefs_django._litefs.databases.positions import Positions, format_positions
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.raft.local_member import LocalMember, now
-from litefs_django._litefs.raft.proposals import catch_up, propose, propose_and_confirm, wait_for_leader
+from litefs_django._litefs.raft.proposals import (
+    catch_up,
+    propose,
+    propose_and_confirm,
+    take_leadership,
+    wait_for_leader,
+)
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.state import (
     Acquire,
@@ -194,6 +200,7 @@ class LeaseService:
     async def _take_over(self, lease: HeldLease, value: str) -> Outcome:
         # This node may have held the lease in this session before.
         self._ended.pop(lease.session, None)
+        await self._replace_far_leader()
         await self.candidacy.update_positions()
         command = TakeOver(
             session=lease.session,
@@ -222,6 +229,7 @@ class LeaseService:
         has_better = await candidacy.wait_for_better()
         if has_better:
             return Outcome.REFUSED
+        await self._replace_far_leader()
         # The record, the positions and the lease may have changed during the wait.
         record = await candidacy.find_record()
         if record is None or member.state.lease or session in self._ended:
@@ -244,6 +252,12 @@ class LeaseService:
     @property
     def _confirmation_timeout(self) -> float:
         return self.member.times.confirmation(self.member.commit_time)
+
+    async def _replace_far_leader(self) -> None:
+        """Become the leader if the two commands of a grant could take too long through the present one."""
+        commit_time = self.member.commit_time
+        if 2 * commit_time > self._confirmation_timeout / 2:
+            await take_leadership(self.member, ANSWER + commit_time, is_optional=False)
 
     async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
         """Propose the command. LiteFS gets DONE only once the grant is confirmed, and its start is stored."""
@@ -337,11 +351,17 @@ class LeaseService:
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
             return Outcome.REFUSED
         if outcome is Outcome.DONE:
-            self.member.placement.lead()
-            if self.member.commit_time > _SLOW_COMMIT:
-                # Commits are slow, so renew again, in case LiteFS's next request is far off.
-                asyncio.get_running_loop().call_later(self.member.times.ttl / 4, self.renew_now)
+            await self._prepare_next_renewal()
         return outcome
+
+    async def _prepare_next_renewal(self) -> None:
+        member = self.member
+        if member.commit_time > _SLOW_COMMIT and member.times == member.shortest_times:
+            # Commits are slow, and this lease cannot grow. So renew again before LiteFS's next request.
+            asyncio.get_running_loop().call_later(member.times.ttl / 4, self.renew_now)
+        # LiteFS also renews right before a handoff, whose TakeOver an election would lose. So LiteFS has to wait.
+        if not member.has_successor:
+            await take_leadership(member, self._confirmation_timeout, is_optional=True)
 
     def _cutoff(self, lease: LocalLease) -> float:
         return self.member.shortest_times.renewal_cutoff(lease.deadline)

@@ -1,7 +1,7 @@
 """Makes the primary Raft's leader, and keeps the leadership away from a node that stops.
 
-Each renewal of the lease passes the leader. If that is another node, its failure could cost a short lease. No guarantee
-depends on this module (DESIGN.md, "The leader").
+Each renewal of the lease passes the leader. If that is another node, its failure could cost a short lease
+(DESIGN.md, "The leader").
 """
 
 from __future__ import annotations
@@ -39,14 +39,22 @@ class LeaderPlacement:
         self.is_leaving = True
         self._member.step_soon()
 
-    def lead(self) -> None:
-        """Become the leader, if possible. Call this on the primary, right after a renewal.
+    def lead(self, *, is_optional: bool) -> bool:
+        """Campaign with the next step. Return False instead if this node leads, or is unlikely to win.
 
-        Its log is complete then, so it wins the election. And that is over before the next renewal.
+        An election that `is_optional` must not depend on the present leader, whose disk may hang.
         """
-        if not self._raft.is_leader:
-            self._should_lead = True
-            self._member.step_soon()
+        member = self._member
+        if self._raft.is_leader or self.is_leaving or not member.is_voting or self._raft.has_unapplied_entries():
+            return False
+        voters = {name for name, hello in member.peers.items() if hello.is_voting}
+        if is_optional:
+            voters.discard(member.raft_leader or "")
+        if not member.member_list.has_majority([member.name, *voters]) or not self._lead_throttle.take_turn():
+            return False
+        self._should_lead = True
+        member.step_soon()
+        return True
 
     def step(self) -> None:
         self._adapt_to_distances()
@@ -54,15 +62,7 @@ class LeaderPlacement:
             self._raft.hand_over(self.next_leader)
         if self._should_lead:
             self._should_lead = False
-            if self._can_win() and self._lead_throttle.take_turn():
-                self._raft.take_over()
-
-    def _can_win(self) -> bool:
-        member = self._member
-        if self.is_leaving or not member.is_voting or self._raft.has_unapplied_entries():
-            return False
-        voters = [name for name, hello in member.peers.items() if hello.is_voting]
-        return member.member_list.has_majority([member.name, *voters])
+            self._raft.take_over()
 
     def _adapt_to_distances(self) -> None:
         """Set Raft's timeouts."""

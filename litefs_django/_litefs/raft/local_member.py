@@ -104,10 +104,8 @@ class LocalMember:
         self.shortest_times = LeaseTimes(shortest_ttl or ttl)
         # The last hello of each peer. One that differs only in its times does not replace it (`on_times`).
         self.peers: dict[str, Hello] = {}
-        # Set these callbacks before `run`.
-        self.on_change: Callable[[], None] = lambda: (
-            None
-        )  # in any thread, after each change of `state` or `peers`, but a renewal
+        # Set these callbacks before `run`. The first follows each change of `state` or `peers`, except a renewal.
+        self.on_change: Callable[[], None] = lambda: None  # in any thread
         self.after_step: Callable[[], None] = lambda: None  # in the event loop
 
         # Values for this node's hello.
@@ -122,7 +120,7 @@ class LocalMember:
         self._expiry_timer = ExpiryTimer()
         self._cluster_id_throttle = Throttle()
         self._has_stopped = False
-        self._has_leader = False  # for the hello
+        self._has_primary = False  # for the hello
         self._steps = StepRunner(self._step, may_block=self._may_write_file, after_step=self._finish_step)
         self.connections = NodeConnections(name, others, wake=self._on_messages)
         self._raft = ReplicatedLog(self, others, self._file)
@@ -152,7 +150,12 @@ class LocalMember:
     @property
     def is_holder_silent(self) -> bool:
         """True unless the holder sends heartbeats. It does so as the leader, which it becomes soon after its grant."""
-        return not self._has_leader or self.raft_leader != self.holder
+        return not self._has_primary or self.raft_leader != self.holder
+
+    @property
+    def has_successor(self) -> bool:
+        """True while this node is handing its role to another one."""
+        return bool(self._notices.get("successor"))
 
     @property
     def cluster_id(self) -> str:
@@ -169,12 +172,15 @@ class LocalMember:
 
     @property
     def may_win_election(self) -> bool:
-        """True if this node and a majority of the members have no leader. This has the effect of Raft's pre-vote."""
+        """True if this node has no leader, and a majority has no primary to lose. This replaces Raft's pre-vote.
+
+        While the lease is free, a node that cannot reach the leader may be the only one that can become the primary.
+        """
         if self._raft.has_leader:
             return False
-        leaderless = [name for name, hello in self.peers.items() if not hello.has_leader]
+        willing = [name for name, hello in self.peers.items() if not hello.has_primary]
         # A new cluster has no members before its first election.
-        return not self.member_list.names or self.member_list.has_majority([self.name, *leaderless])
+        return not self.member_list.names or self.member_list.has_majority([self.name, *willing])
 
     @property
     def term(self) -> int:
@@ -287,8 +293,9 @@ class LocalMember:
     def _step(self) -> float:
         """Process messages, commands and timers. Return the seconds until the next step is due."""
         self._raft.transport.process_messages()
-        if self._raft.has_leader != self._has_leader:
-            self._has_leader = not self._has_leader
+        has_primary = self._raft.has_leader and self.state.lease is not None
+        if has_primary != self._has_primary:
+            self._has_primary = has_primary
             self._raft.transport.say_hello()
         # In a new cluster, each node waits until all others have sent a hello with has_vote_record=False. So send that
         # hello before `tick`, which runs PySyncObj and may set has_vote_record.
@@ -390,7 +397,7 @@ class LocalMember:
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
             is_voting=self.is_voting,
-            has_leader=self._has_leader,
+            has_primary=self._has_primary,
             initial_txids=self.reports.initial_txids,
             in_sync=self.reports.stored_record,
             # The primary chooses its standby, the replica that confirms each write, among the nodes with `copies`.

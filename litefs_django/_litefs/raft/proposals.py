@@ -21,6 +21,15 @@ async def wait_for_leader(member: LocalMember, timeout: float = ANSWER / 2) -> N
         await asyncio.sleep(_PAUSE)
 
 
+async def take_leadership(member: LocalMember, timeout: float, *, is_optional: bool) -> None:
+    """Try to make this node the leader. Call this between its commands: it needs a complete log to win."""
+    if not member.placement.lead(is_optional=is_optional):
+        return
+    until = now() + timeout
+    while member.raft_leader != member.name and now() < until:
+        await asyncio.sleep(_PAUSE)
+
+
 async def hand_over_leadership(member: LocalMember) -> None:
     """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
     if member.raft_leader != member.name:

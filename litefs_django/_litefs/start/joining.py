@@ -19,7 +19,7 @@ from litefs_django._litefs.system.waiting import wait_for
 
 _TIMEOUT = 1.0  # seconds; nodes that do not answer are ignored
 _MEMBERS_TIMEOUT = 2.5
-# Seconds. After a power failure, the other nodes close their connections within 1.5 s (raft/links/connections.py).
+# Seconds. After a power failure, the other nodes close their connections within 1.2 s (raft/links/connections.py).
 _DISCONNECT_TIMEOUT = 5.0
 
 

@@ -18,7 +18,7 @@ from litefs_django._litefs.system.stream_reader import Reader
 # Seconds until the next attempt to connect.
 RETRY = 0.5
 # Seconds without a message after which a connection is closed. Nodes send hellos every transport.KEEPALIVE seconds.
-# It is over before the shortest lease can expire, as election/pause_guard.py needs.
+# If a primary's machine pauses, this is over before the shortest lease expires (election/pause_guard.py).
 SILENCE = 1.2
 # Bytes. A longer message closes the connection.
 MAX_MESSAGE_SIZE = 4 << 20

@@ -71,7 +71,7 @@ class Hello:
     term: int  # from the Raft file
     has_vote_record: bool  # False if that file may be lost
     is_voting: bool = True  # False until the node may vote and campaign
-    has_leader: bool = False  # True while it leads, or receives a leader's heartbeats
+    has_primary: bool = False  # True while the lease is held, and it leads or receives a leader's heartbeats
     positions: Txids | None = None  # of its databases, for the election; None if its LiteFS does not answer
     grants: int = NOT_ANNOUNCED  # State.grants when `positions` were read, which shows if they are outdated
     initial_txids: Txids = field(default_factory=dict)  # of its databases, when its lease process started

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
@@ -49,7 +49,8 @@ class FakeMember:
         self.nodes = frozenset({"web1", "web2"})
         self.fixed_primary: str | None = None
         self.times = self.shortest_times = LeaseTimes(TTL)
-        self.placement = Mock()
+        self.placement = Mock(lead=Mock(return_value=False))
+        self.has_successor = False
         self.state = State()
         self.raft_leader: str | None = self.name
         self.cluster_id = ""
@@ -212,6 +213,32 @@ async def test_only_the_leader_renews_for_a_short_time(lease: LeaseService, memb
     assert lengths == [TTL, 1.3]
     assert member.published == sorted(member.published), "the deadline of the long renewal remains"
     member.placement.lead.assert_called()
+
+
+async def test_a_renewal_is_answered_after_the_election(lease: LeaseService, member: FakeMember) -> None:
+    """The renewal may be the first step of a handoff."""
+    assert await lease.acquire("s1", "") is DONE
+    member.raft_leader = "web2"
+    member.placement.lead.return_value = True
+    member.has_successor = True
+    assert await lease.renew("s1") is DONE
+    member.placement.lead.assert_not_called()
+    member.has_successor = False
+    asyncio.get_running_loop().call_later(0.05, setattr, member, "raft_leader", "web1")
+    assert await lease.renew("s1") is DONE
+    assert member.raft_leader == "web1"
+
+
+@pytest.mark.parametrize("is_handoff", [False, True])
+@pytest.mark.parametrize(("commit_time", "elections"), [(0.01, 0), (0.5, 1)])
+async def test_a_far_leader_is_replaced_before_the_grant(
+    lease: LeaseService, member: FakeMember, commit_time: float, elections: int, is_handoff: bool
+) -> None:
+    member.commit_time = commit_time
+    if is_handoff:
+        member.apply(acquired_by_web2("s1"))
+    assert await lease.acquire("s1", "") is DONE
+    assert member.placement.lead.call_args_list == [call(is_optional=False)] * elections
 
 
 async def test_new_process_does_not_refuse_a_renewal_before_it_is_current(

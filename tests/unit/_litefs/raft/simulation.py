@@ -223,7 +223,7 @@ class SimulatedCluster:
             if result and result.state.holds(name, grant):
                 self._log(f"{name} is the primary")
                 self._deadlines[name] = max(self._deadlines.get(name, 0.0), requested + seconds)
-                node.placement.lead()
+                node.placement.lead(is_optional=True)
 
         if lease is None and node.is_member:
             after = node.state.grants

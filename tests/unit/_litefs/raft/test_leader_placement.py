@@ -56,12 +56,33 @@ def test_a_renewal_needs_two_messages_to_each_follower(cluster: SimulatedCluster
     assert cluster.nodes[follower].state == cluster.nodes[leader].state
 
 
-def test_a_node_that_is_cut_off_from_the_leader_causes_no_election(cluster: SimulatedCluster) -> None:
+def test_no_optional_election_needs_the_leader(cluster: SimulatedCluster) -> None:
+    primary, other = followers(cluster)
+    cluster.kill(other)
+    cluster.run_until(lambda: other not in cluster.nodes[primary].peers)
+    cluster.run_until(lambda: not cluster.nodes[primary]._raft.has_unapplied_entries())
+    assert not cluster.nodes[primary].placement.lead(is_optional=True)
+    assert cluster.nodes[primary].placement.lead(is_optional=False)
+
+
+def test_a_node_that_is_cut_off_from_the_primary_causes_no_election(cluster: SimulatedCluster) -> None:
     leader = cluster.leader()
     term = cluster.nodes[leader].term
+    cluster.run_for(0.5, lambda: cluster.use_lease(leader))
     cluster.connect(leader, followers(cluster)[0], is_possible=False)
-    cluster.run_for(10)
+    cluster.run_for(10, lambda: cluster.use_lease(leader))
     assert {node.term for node in cluster.nodes.values()} == {term}
+
+
+def test_a_node_that_is_cut_off_from_the_leader_gets_the_free_lease(cluster: SimulatedCluster) -> None:
+    candidate = followers(cluster)[0]
+    cluster.connect(cluster.leader(), candidate, is_possible=False)
+
+    def has_lease() -> bool:
+        cluster.use_lease(candidate)
+        return cluster.nodes[candidate].holder == candidate
+
+    cluster.run_until(has_lease, timeout=10)
 
 
 def test_a_short_silence_of_the_leader_causes_no_election(cluster: SimulatedCluster) -> None:
