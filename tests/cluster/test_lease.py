@@ -88,7 +88,7 @@ def test_the_lease_is_returned_when_litefs_ends(cluster: Cluster, number: int) -
 
 
 def test_the_leader_hands_over_before_it_stops(cluster: Cluster) -> None:
-    status = cluster.primary.lease_status()
+    status = cluster.wait_for(lambda: found if (found := cluster.primary.lease_status())["leader"] else {}, "a leader")
     leader = cluster.node(status["leader"])
     (process,) = leader.processes("lease")
     with leader.paused("supervisor"):  # it would start the next process
