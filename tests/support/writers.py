@@ -98,16 +98,6 @@ class Writers:
 
         wait_until(are_done, f"{count} more writes are acknowledged")
 
-    def wait_until_all_write(self) -> None:
-        """Wait until each writer has written again: none must hang on the mount of a killed LiteFS."""
-        before = {log: len(found) for log, found in self._by_writer().items()}
-
-        def do_all_write() -> bool:
-            self._replace_killed()
-            return all(len(found) > before[log] for log, found in self._by_writer().items())
-
-        wait_until(do_all_write, "each writer writes")
-
     def done(self) -> list[Write]:
         return [write for write in self.writes() if write.outcome == "done"]
 
@@ -118,17 +108,6 @@ class Writers:
             there = [name for (name,) in node.query("SELECT name FROM cluster_author")]
             assert not done - set(there), f"acknowledged, but missing on {node.name}"
             assert len(there) == len(set(there)), "written twice"
-
-    def longest_pause(self, begin: float, end: float) -> float:
-        """Return the longest pause between two acknowledged writes that overlaps with this interval."""
-        times = [write.at for write in self.done()]
-        pauses = ((before, after) for before, after in itertools.pairwise(times) if after >= begin and before <= end)
-        return max(after - before for before, after in pauses)
-
-    def longest_wait(self) -> float:
-        """Return the longest pause between two acknowledged writes of the same writer."""
-        times = [[write.at for write in found if write.outcome == "done"] for found in self._by_writer().values()]
-        return max(after - before for each in times for before, after in itertools.pairwise(each))
 
 
 def _main(log: str, pause: float, nodes: list[dict[str, Any]]) -> None:

@@ -48,7 +48,7 @@ syncobj.PIPE_NOTIFIER_ENABLED = False
 
 # Seconds without a leader until a node campaigns: at least, and at most.
 ELECTION_TIMEOUT = (0.3, 0.6)
-# Seconds without a heartbeat for which a node still has its leader. So a pause of half a second causes no election.
+# Seconds without a heartbeat until a leader counts as lost. So a pause of half a second causes no election.
 LEADER_SILENCE = 0.65
 # Round trips that are added to ELECTION_TIMEOUT: TCP needs two to replace a lost packet, and may lose that one, too.
 _ROUND_TRIPS = 5

@@ -77,7 +77,7 @@ class LeaseTimes:
 
 
 class RenewalLength:
-    """Chooses the seconds for which the holder renews its lease: the shortest time that it can safely keep up with.
+    """Chooses the length of each renewal: the shortest one that the holder can safely keep up with.
 
     A short lease means a quick failover. But a far majority, lost packets or a machine that stalls must not cost it.
     """
@@ -119,7 +119,7 @@ class ExpiryTimer:
             self._grant = None
             return
         if lease.grant != self._grant or is_restored:
-            # A snapshot does not show the earlier renewals, of which one may end later than the last.
+            # A snapshot hides the earlier renewals, and one of them may end later than the last.
             self._expires_at = now + LeaseTimes(lease.ttl).expiry
         elif lease.renewals != self._renewals:
             # The holder keeps the deadline of a longer renewal, and a short one may be applied late.
