@@ -28,7 +28,7 @@ ALLOWANCE = 1.0
 BESIDE_READERS = 3.0
 # For `Case.seconds`.
 FAILOVER = 3.4
-PLANNED_CHANGE = 0.24
+PLANNED_CHANGE = 0.28
 ITS_LENGTH = -1.0  # until the fault ends
 NO_FIGURE = 2 * LEASE_TTL  # the manual has no figure. Transactions stay open in these cases, and delay other writes.
 
@@ -256,22 +256,22 @@ def site_is_read_only(play: Round, node: Node) -> None:
 
 # The rows of "By failure" in docs/explanation/guarantees.md
 DOCUMENTED = {
-    "Its machine dies, hangs or is disconnected: 2.4 s (3.4 s)": [
+    "Its machine dies, hangs or is disconnected: 1.6 s (2.1 s); with the longest lease, up to 3.4 s": [
         Case(PRIMARY, lose_power, standby_takes_over, FAILOVER),
         Case(PRIMARY, lose_disk, standby_takes_over, FAILOVER),
         Case(PRIMARY, "pause: all", standby_takes_over, FAILOVER),
         Case(PRIMARY, "network: one node cut off", long_after_the_failover, FAILOVER, server="uvicorn"),
         Case(PRIMARY, "network: one node sends nothing", standby_takes_over, FAILOVER),
     ],
-    "Its LiteFS dies; the same node may continue: 0.15 s (0.23 s)": [Case(PRIMARY, "kill: litefs", others_write, 0.23)],
+    "Its LiteFS dies; the same node may continue: 0.26 s (0.34 s)": [Case(PRIMARY, "kill: litefs", others_write, 0.34)],
     "Its LiteFS hangs; the same node may continue: up to LEASE_TTL": [
         Case(PRIMARY, "pause: litefs", others_write, LEASE_TTL)
     ],
-    "It is stopped, restarted or updated: 0.20 s (0.29 s)": [Case(PRIMARY, stop, another_takes_over, 0.29)],
-    "You promote another node: 0.16 s (0.24 s)": [Case(PRIMARY, promote_another, another_takes_over, PLANNED_CHANGE)],
+    "It is stopped, restarted or updated: 0.22 s (0.25 s)": [Case(PRIMARY, stop, another_takes_over, 0.25)],
+    "You promote another node: 0.25 s (0.28 s)": [Case(PRIMARY, promote_another, another_takes_over, PLANNED_CHANGE)],
     # A node pauses after a handover for this reason, so each cluster has one such case.
-    "Its application server hangs: 10 s. If a hanging request has already committed something, the primary "
-    "gives it time to finish, and the pause is 30 to 40 s": [
+    "Its application server hangs: 4.7 s (6.8 s), or 10 s if it may be only busy. If a running request has already "
+    "committed something, the primary gives it time to finish, and the pause is up to 40 s": [
         Case(PRIMARY, hang_server, server_is_replaced, 10),
         Case(PRIMARY, hang_server, server_is_replaced, 40, {"after_commit": True}, server="uvicorn"),
     ],
@@ -282,13 +282,13 @@ DOCUMENTED = {
     "Its clock is more than 10 s off: until it has handed over; forwarded requests fail": [
         Case(PRIMARY, "clock: moved", clock_is_outvoted, options={"seconds": -3600}, server="uvicorn")
     ],
-    "Its processes end: 0.04 s (0.06 s)": [Case(STANDBY, "kill: all", standby_is_replaced, 0.06)],
+    "Its processes end: 0.07 s (0.10 s)": [Case(STANDBY, "kill: all", standby_is_replaced, 0.10)],
     "Only its LiteFS ends, and it is the only replica: up to 3 s": [
         Case(STANDBY, kill_litefs_of_only_replica, others_write, 3)
     ],
-    "Its machine dies, hangs or is disconnected: 1.5 s (1.5 s)": [
-        Case(STANDBY, "pause: machine", standby_is_replaced, 1.5, server="uvicorn"),
-        Case(STANDBY, "network: one node cut off", standby_is_replaced, 1.5),
+    "Its machine dies, hangs or is disconnected: 1.2 s (1.2 s)": [
+        Case(STANDBY, "pause: machine", standby_is_replaced, 1.2, server="uvicorn"),
+        Case(STANDBY, "network: one node cut off", standby_is_replaced, 1.2),
     ],
     "It is connected, but receives nothing: LEASE_TTL": [
         Case(STANDBY, receive_nothing, standby_is_replaced, LEASE_TTL)
