@@ -161,10 +161,9 @@ def _play(cluster: Cluster, event: Event, has_readers: bool, *, has_account: boo
         "failed_pages": sum(visit.outcome is not Outcome.ACKNOWLEDGED for visit in pages),
         "failed_writes": sum(visit.outcome is not Outcome.ACKNOWLEDGED for visit in writes),
         "lost": sum(visit.claims_saved and visit.name not in saved for visit in arrivals.visits),
-        "account": account,
     }
-    print({key: round(value, 2) for key, value in (found | account).items() if key != "account"}, file=sys.stderr)
-    return found
+    print({key: round(value, 2) for key, value in (found | account).items()}, file=sys.stderr)
+    return {**found, "account": account}
 
 
 _GRANTED = "the standby has applied its spool, and has the lease"

@@ -210,7 +210,7 @@ def main() -> None:
     DatabaseFile.role = role  # type: ignore[assignment,method-assign]
     GuardedConnection.run = run  # type: ignore[assignment,method-assign]
     NodeFile.generation = generation  # type: ignore[assignment,method-assign]
-    waiting.FIRST_PAUSE = 0.001  # the faults last for a number of calls, not for a time
+    waiting.MIN_PAUSE = 0.001  # the faults last for a number of calls, not for a time
     logging.disable()  # formatting tracebacks is slow
     thread = Thread()
     if connection.settings_dict["ATOMIC_REQUESTS"]:
