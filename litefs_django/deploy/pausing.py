@@ -58,7 +58,7 @@ def _reporting(path: str, point: Point) -> Iterator[None]:
         return
     # gunicorn's handler only sets a flag, which would not end the pause.
     previous = signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    # This mode does not create the file again if the pause has just ended.
+    # The open mode does not create the file again if the pause has just ended.
     with suppress(FileNotFoundError), open(path, "r+", encoding="ascii") as file:
         if file.read() == DISCARDED:  # that handler has run while the site was loading
             signal.raise_signal(signal.SIGTERM)

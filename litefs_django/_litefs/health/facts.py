@@ -86,7 +86,7 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     patience = timeout + 0.5
     # A witness has no LiteFS to ask for the time. Its clock decides which of two nodes with data is wrong.
     witness_clocks = {}
-    # This must outlast `call_for_each`, so that a supervisor that hangs keeps its entry in `silent`.
+    # The timeout must outlast `call_for_each`, so that a supervisor that hangs keeps its entry in `silent`.
     own = run_in_thread(lambda: _read_own_status(settings, 2 * patience))
     unreachable = _find_unreachable(cluster, own)
 

@@ -20,7 +20,7 @@ class LeaderPlacement:
         self._member = member
         self._raft = raft
         self._should_lead = False
-        # The layout and the leader for which Raft has its timeouts.
+        # Raft's timeouts were last set for this layout and leader.
         self._adapted_to: tuple[Layout, str | None] | None = None
         self._leave_throttle = Throttle()
         self._lead_throttle = Throttle(member.times.ttl)

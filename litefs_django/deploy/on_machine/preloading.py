@@ -26,7 +26,7 @@ Spawn = Callable[[Mapping[str, str]], subprocess.Popen[bytes]]  # starts a proce
 class Preloaded:
     """A process of `release` that pauses as in ../pausing.py. End the pause with either `resume` or `discard`.
 
-    It is usable only if it pauses at `point`.
+    The process is usable only if it pauses at `point`.
     """
 
     def __init__(self, release: Path, spawn: Spawn, point: pausing.Point = pausing.Point.LOADED) -> None:

@@ -99,7 +99,7 @@ def _spawn_reader(release: Path, source: ReaderSource, variables: Mapping[str, s
     else:
         # Writes wait for the last requests of the reader on the mount, and a stream never ends.
         variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
-    # This socket takes the place of systemd's, so the reader gets requests only from the waiting room.
+    # The socket replaces systemd's, so the reader gets requests only from the waiting room.
     with _listen(_reader_socket(source)) as listener:
         return _spawn_gunicorn(release, listener, variables, settings=layout.READER_SETTINGS)
 
@@ -337,7 +337,7 @@ class ServerRunner:
             if not self._make_copies(release):
                 return None
         elif source is ReaderSource.COPY and exists(layout.READER_COPY / layout.UNCOPIED):
-            # This process has restarted since it preloaded the task, so nobody makes the copies.
+            # The task was preloaded before this process restarted, so nothing makes the copies.
             return None
         return self._resume(_Step.READER, release) or self._start_gunicorn(partial(_spawn_reader, release, source))
 
@@ -369,7 +369,7 @@ class ServerRunner:
             self._preloaded[_Step.COPY] = Preloaded(old, partial(_spawn_copy, old, fields["aliases"]))
         self._await_pauses()
         if _Step.COPY in self._preloaded:
-            # Only now, because that task creates the files by which the reader chooses its databases.
+            # The reader needs that task's files to choose its databases, so it must not start earlier.
             self._preloaded[_Step.READER] = Preloaded(old, partial(_spawn_reader, old, ReaderSource.COPY))
             self._await_pauses()
 

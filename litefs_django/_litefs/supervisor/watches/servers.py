@@ -37,7 +37,7 @@ TIMEOUT_OF_HANG = 3.5  # the same if the server cannot just be busy
 TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
 START_TIME = 30.0  # for a server to load the project
 RELOAD_TIME = 60.0
-_IDLE_WINDOW = 1.0  # in which a server that hangs uses at most _IDLE_SHARE of a core
+_IDLE_WINDOW = 1.0  # for measuring the CPU use of a silent server
 _INTERVAL = 4.0  # between two checks of a server that answers
 _PRIMARY_INTERVAL = 1.0  # the same for the primary's own server
 _RETRY_INTERVAL = 1.0  # from the start of a failed check to the next one
@@ -46,7 +46,7 @@ _COMPLAINT_TIMEOUT = 2.0
 # A node complains after each failed check. Between two complaints lie at most one check and the delivery of both.
 _MAX_COMPLAINT_GAP = TIMEOUT + 2 * _COMPLAINT_TIMEOUT
 
-_IDLE_SHARE = 0.03
+_IDLE_SHARE = 0.03  # of a core; a server that hangs uses no more
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
