@@ -11,14 +11,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.system.process_table import read_processes
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout, pausing
 from litefs_django.deploy.on_machine.machine_files import read_text
 
 _CGROUP = Path("/sys/fs/cgroup")
-# The fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
-_PARENT = 1
-_RESIDENT = 21  # pages
 
 Spawn = Callable[[Mapping[str, str]], subprocess.Popen[bytes]]  # starts a process with these further variables
 
@@ -60,12 +58,7 @@ class Preloaded:
 
 def has_memory_for(count: int, *, like: int) -> bool:
     """Return True if so many processes fit into the free memory, each like the one with this id and its children."""
-    pages = 0
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # it has exited
-            fields = path.read_bytes().rpartition(b")")[2].split()
-            if like in (int(path.parent.name), int(fields[_PARENT])):
-                pages += int(fields[_RESIDENT])
+    pages = sum(process.resident_pages for process in read_processes() if like in (process.pid, process.parent))
     return count * pages * os.sysconf("SC_PAGESIZE") < _free_memory()
 
 

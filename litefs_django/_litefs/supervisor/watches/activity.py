@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.raft.rules.timing import StallDetector
+from litefs_django._litefs.system.process_table import read_processes
 
 TIMEOUT = 6.0  # seconds without progress after which work hangs
 INTERVAL = 0.25  # seconds between two calls of `detect_hang`
@@ -81,13 +81,7 @@ def find_sleep(pid: int, thread: int) -> tuple[str, ...] | None:
 
 def cpu_seconds(session: int) -> float:
     """Return the CPU time of the running processes of a session."""
-    ticks = 0
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # the process has ended
-            # The fields after the process's name: state, parent, group, session, ..., user time, system time.
-            fields = path.read_bytes().rpartition(b")")[2].split()
-            if fields and int(fields[3]) == session:
-                ticks += int(fields[11]) + int(fields[12])
+    ticks = sum(process.cpu_ticks for process in read_processes() if process.session == session)
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
