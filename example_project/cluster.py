@@ -26,9 +26,9 @@ from typing import NoReturn
 
 from demonstration.cluster_view import ClusterView
 from demonstration.page_server import PageServer
-from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django.deploy.local.nodes import stop_all, unmount_all
 from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_signals, interrupt_on_signals
+from litefs_django.system.processes import exit_reason
 from nodes import MANAGE, Node, NodeError, cluster, plain_node
 from scenario import Scenario, find_primary
 

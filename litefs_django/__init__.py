@@ -6,7 +6,7 @@ not load Django.
 
 from __future__ import annotations
 
-from litefs_django._litefs import __version__ as __version__
+from litefs_django.version import __version__ as __version__
 
 __all__ = [
     "ClusterStatus",
@@ -28,23 +28,23 @@ __all__ = [
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from litefs_django._litefs.config.settings import Node
-    from litefs_django._litefs.databases.positions import Position
-    from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
-    from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
-    from litefs_django._litefs.health.rules import Problem
+    from litefs_django.conf.settings import Node
     from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError, ReadCanceled
+    from litefs_django.health.rules import Problem
+    from litefs_django.health.status.cluster_results import ClusterStatus
+    from litefs_django.health.status.results import Lease, NodeStatus
+    from litefs_django.litefs.positions import Position
     from litefs_django.node import cluster_status, is_primary, position, primary, status, wait_for
 else:
     _CLASS_MODULES = {
-        "ClusterStatus": "_litefs.diagnosis.cluster_results",
+        "ClusterStatus": "health.status.cluster_results",
         "CommitOutcomeUnknown": "exceptions",
-        "Lease": "_litefs.diagnosis.results",
-        "Node": "_litefs.config.settings",
-        "NodeStatus": "_litefs.diagnosis.results",
+        "Lease": "health.status.results",
+        "Node": "conf.settings",
+        "NodeStatus": "health.status.results",
         "NotPrimaryError": "exceptions",
-        "Position": "_litefs.databases.positions",
-        "Problem": "_litefs.health.rules",
+        "Position": "litefs.positions",
+        "Problem": "health.rules",
         "ReadCanceled": "exceptions",
     }
 

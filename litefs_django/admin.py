@@ -14,16 +14,17 @@ from django.urls import URLPattern, path, reverse
 from django.utils import timezone
 from django.utils.decorators import method_decorator
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.health.causes import join_by_cause
-from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.health.rules import join_by_cause
 from litefs_django.models import Node
+from litefs_django.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
+from litefs_django.system.errors import SupervisorError
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
-    from litefs_django._litefs.diagnosis.results import NodeStatus
+    from litefs_django.health.status.cluster_results import ClusterStatus
+    from litefs_django.health.status.results import NodeStatus
 
     ModelAdmin = admin.ModelAdmin[Node]
 else:
@@ -60,8 +61,8 @@ class ClusterAdmin(ModelAdmin):
         status = node.cluster_status() if "status" in request.GET else None
         context = {
             "title": "LiteFS cluster",
-            "is_enabled": conf.is_enabled(),
-            "is_own_litefs": conf.is_enabled() and is_own_litefs(conf.get_settings()),
+            "is_enabled": site_conf.is_enabled(),
+            "is_own_litefs": site_conf.is_enabled() and is_own_litefs(site_conf.get_settings()),
             "status": status,
             "problems": join_by_cause(status.problems) if status else [],
             "nodes": _rows(status, can_promote=self.has_promote_permission(request)) if status else [],
@@ -123,9 +124,9 @@ def _may_become_primary(member: NodeStatus) -> bool:
 
 def _promotion_problem(name: str) -> str:
     """Return the reason if the node clearly cannot become the primary, otherwise "". Asks no other node."""
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return "LiteFS is disabled."
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     if is_own_litefs(settings):
         return "Your own LiteFS chooses the primary, with the lease in its litefs.yml."
     if settings.cluster.get(name) is None:

@@ -19,31 +19,32 @@ class LiteFSConfig(AppConfig):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        from litefs_django import jobs
+        from litefs_django.jobs import threads
 
         # Now, because the ready() of an earlier app can start a thread.
-        jobs.watch_loading()
+        threads.watch_loading()
 
     def ready(self) -> None:
         # These imports read the settings.
-        from litefs_django import checks, conf  # importing checks registers them
+        from litefs_django import checks  # importing checks registers them
         from litefs_django.checks.setups import is_shared
+        from litefs_django.conf import site_conf  # importing checks registers them
 
-        conf.read.cache_clear()  # the shared directories depend on the storage, which may import models
-        if conf.is_loaded_by_server():
+        site_conf.read.cache_clear()  # the shared directories depend on the storage, which may import models
+        if site_conf.is_loaded_by_server():
             checks.configuration.refuse_disabled_node()
-        conf.prepare_tests()
-        conf.hide_alert_urls()
+        site_conf.prepare_tests()
+        site_conf.hide_alert_urls()
         if settings.FILE_UPLOAD_TEMP_DIR and is_shared(settings.FILE_UPLOAD_TEMP_DIR):
             # Django would rename a large upload while it is open. Only its close(), after the response, would save it.
             settings.FILE_UPLOAD_TEMP_DIR = None
         post_migrate.connect(_finish_migrating, sender=self)
-        if conf.is_enabled():
-            from litefs_django.forwarding.other_middleware import convert_forward_requests
+        if site_conf.is_enabled():
+            from litefs_django.forwarding.running.other_middleware import convert_forward_requests
 
             convert_forward_requests()
             _guard_links()
-        if apps.is_installed("dbbackup") and conf.databases():
+        if apps.is_installed("dbbackup") and site_conf.databases():
             # Before version 5, django-dbbackup lacks the base class, and fails for an ENGINE that it does not know.
             with suppress(ImportError):
                 from litefs_django import dbbackup
@@ -54,10 +55,10 @@ class LiteFSConfig(AppConfig):
 
 
 def _guard_links() -> None:
-    from litefs_django import conf
+    from litefs_django.conf import site_conf
 
     with suppress(ImproperlyConfigured):  # the checks report it
-        if conf.get_settings().shared_directories:
+        if site_conf.get_settings().shared_directories:
             from litefs_django.directories import publishing
 
             publishing.guard_django()
@@ -65,8 +66,8 @@ def _guard_links() -> None:
 
 def _finish_migrating(using: str, **kwargs: object) -> None:
     """Delete the records that a run of migrations needs only until it ends."""
-    from litefs_django.db.handed_out.schema_changes import finish_migrating
-    from litefs_django.db.migrating import progress
+    from litefs_django.db.used_ids.schema_changes import finish_migrating
+    from litefs_django.migrating import progress
 
     if hasattr(connections[using], "is_on_litefs"):
         # litefs_migrate may have begun a migration that `migrate --fake` has recorded.

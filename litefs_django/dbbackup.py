@@ -16,7 +16,7 @@ from dbbackup.db.base import CONNECTOR_MAPPING
 from dbbackup.db.sqlite import SqliteBackupConnector
 from django.core.management import call_command
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 
 class Connector(SqliteBackupConnector):
@@ -44,5 +44,5 @@ class Connector(SqliteBackupConnector):
 
 def register() -> None:
     """Make `Connector` the default for each ENGINE that uses LiteFS."""
-    for database in conf.databases().values():
+    for database in site_conf.databases().values():
         CONNECTOR_MAPPING.setdefault(database["ENGINE"], f"{__name__}.Connector")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db.utils import DEFAULT_DB_ALIAS, OperationalError
 
-from litefs_django._litefs.config.settings import Node
+from litefs_django.conf.settings import Node
 
 # For an error that a test raises.
 _ANY_NODE = Node(name="replica", address="127.0.0.1")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
-from litefs_django._litefs.system.metric_locks import release_abandoned_locks
+from litefs_django.system.metric_locks import release_abandoned_locks
 
 if TYPE_CHECKING:
     from prometheus_client import Counter, Histogram

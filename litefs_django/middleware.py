@@ -17,7 +17,7 @@ from django.http.response import HttpResponseBase
 from django.middleware.gzip import GZipMiddleware
 from django.utils.decorators import sync_and_async_middleware
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 if TYPE_CHECKING:
     from litefs_django.forwarding.flow_runner import ForwardingMiddleware
@@ -28,7 +28,7 @@ def LiteFSMiddleware(get_response: Callable[[HttpRequest], Any]) -> ForwardingMi
     """Return the middleware. Django skips it if LiteFS is disabled, and in tests: they must not reach other nodes."""
     if not apps.is_installed("litefs_django"):
         raise ImproperlyConfigured('"litefs_django" is missing in INSTALLED_APPS.')
-    if not conf.is_enabled() or not conf.database_files() or conf.is_test_run():
+    if not site_conf.is_enabled() or not site_conf.database_files() or site_conf.is_test_run():
         raise MiddlewareNotUsed
     # This module needs Linux, but a project with LiteFS disabled must run on any system.
     from litefs_django.forwarding.flow_runner import ForwardingMiddleware

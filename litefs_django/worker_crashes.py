@@ -10,9 +10,9 @@ import logging
 import os
 from contextlib import AbstractContextManager, nullcontext
 
-from litefs_django import conf
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE, NodeFile
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.ipc.node_file import RUN_ID_VARIABLE, NodeFile
 
 logger = logging.getLogger("litefs_django.tasks")
 
@@ -42,22 +42,22 @@ class WorkerCrashed(Exception):
 
 def running_task() -> AbstractContextManager[bool]:
     """Return the context in which a worker takes and runs one task. It yields False if the worker must take none."""
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return nullcontext(True)
-    from litefs_django._litefs.unfinished_requests import Kind  # needs Linux
-    from litefs_django._litefs.unfinished_tasks import counted_as
+    from litefs_django.ipc.unfinished_requests import Kind  # needs Linux
+    from litefs_django.ipc.unfinished_tasks import counted_as
 
-    return counted_as(Kind.TASK, conf.get_settings().run_path)
+    return counted_as(Kind.TASK, site_conf.get_settings().run_path)
 
 
 def report_interruption(task_id: str, name: str) -> None:
     """Let litefs_status report a task that is not repeated."""
-    if not conf.is_enabled() or is_own_litefs(conf.get_settings()):
+    if not site_conf.is_enabled() or is_own_litefs(site_conf.get_settings()):
         return
-    from litefs_django._litefs.health import interrupted_tasks
+    from litefs_django.health import interrupted_tasks
 
     try:
-        interrupted_tasks.record(conf.get_settings().data_path, task_id, name)
+        interrupted_tasks.record(site_conf.get_settings().data_path, task_id, name)
     except OSError as error:
         logger.error("Cannot add the interrupted task %s (%s) to the status: %s", name, task_id, error)
 
@@ -67,5 +67,5 @@ def current_run_id() -> str:
 
     The id changes when litefs_run stops its --on-primary commands, and when LiteFS restarts.
     """
-    generation = NodeFile(conf.get_settings().run_path).generation() if conf.is_enabled() else None
+    generation = NodeFile(site_conf.get_settings().run_path).generation() if site_conf.is_enabled() else None
     return hashlib.sha256(f"{os.environ.get(RUN_ID_VARIABLE)} {generation}".encode()).hexdigest()[:12]

@@ -15,8 +15,8 @@ import hypothesis
 import pytest
 from django.conf import settings
 
-from litefs_django import conf
-from litefs_django._litefs.errors import BinaryError
+from litefs_django.conf import site_conf
+from litefs_django.system.errors import BinaryError
 from tests.support.fork_server import ForkServer
 from tests.support.machine import (
     SESSION_VARIABLE,
@@ -30,7 +30,7 @@ from tests.support.requirements import require
 from tests.unit.configuring import OURS
 
 # Tests of other projects do not use LiteFS.
-conf.is_test_run = lambda: False
+site_conf.is_test_run = lambda: False
 
 # Each run tries the same examples. `--hypothesis-profile=default` searches for new ones.
 hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
@@ -113,8 +113,8 @@ def configure(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
     def change(litefs: dict[str, Any], **databases: dict[str, Any]) -> None:
         monkeypatch.setattr(settings, "LITEFS", litefs)
         monkeypatch.setattr(settings, "DATABASES", databases or {"default": OURS})
-        conf.read.cache_clear()
+        site_conf.read.cache_clear()
 
     yield change
     monkeypatch.undo()
-    conf.read.cache_clear()
+    site_conf.read.cache_clear()

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from django.core.checks import CheckMessage, Warning
 
-from litefs_django._litefs.config.settings import AlertsConfig
+from litefs_django.alerts.channels import load_service, mail_doubt, mail_problem, without_logging
 from litefs_django.checks.base import check, valid_settings
-from litefs_django.monitoring.alert_channels import load_service, mail_doubt, mail_problem, without_logging
+from litefs_django.conf.settings import AlertsConfig
 
 _TEST = "Then run: manage.py litefs_alerts --test"
 

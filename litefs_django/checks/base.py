@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from django.core.checks import CheckMessage, Error, register
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import real_mount_path
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SettingProblem, SettingsError
-from litefs_django._litefs.system.mount_table import is_mounted
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import real_mount_path
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.system.errors import SettingProblem, SettingsError
+from litefs_django.system.mount_table import is_mounted
 
 T = TypeVar("T")
 Warnings = TypeVar("Warnings", bound=Callable[[], Iterable[CheckMessage]])
@@ -65,10 +65,10 @@ def as_error(problem: SettingProblem) -> Error:
 
 def valid_settings() -> LiteFSSettings | None:
     """Return the settings; None if LiteFS is disabled or LITEFS has mistakes, which check_settings reports."""
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return None
     try:
-        return conf.read()
+        return site_conf.read()
     except SettingsError:
         return None
 

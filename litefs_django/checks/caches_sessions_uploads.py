@@ -20,14 +20,14 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.core.checks import CheckMessage, Error, Warning
 from django.utils.module_loading import import_string
 
-from litefs_django import media_root
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.config.directories import is_on_network, real_shared_path
-from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.base import also_check, check, cluster_settings, data_node_settings
 from litefs_django.checks.setups import Setup, current_setup, has_reads, is_shared, nodes_litefs
 from litefs_django.checks.storages import file_fields, local_storages
 from litefs_django.checks.uses import cache_user
+from litefs_django.conf import media_root
+from litefs_django.conf.directories import is_on_network, real_shared_path
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.ipc import shared_mounts
 
 _FILES_APP = "litefs_django.files"
 _MAX_LISTED = 10  # files in a message

@@ -14,12 +14,6 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import overlap, real_mount_path
-from litefs_django._litefs.config.own_litefs import SETUP_HINT
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSError, SettingsError
 from litefs_django.checks.base import (
     also_check,
     as_error,
@@ -30,25 +24,31 @@ from litefs_django.checks.base import (
     valid_settings,
 )
 from litefs_django.checks.setups import Setup, current_setup, is_shared
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import overlap, real_mount_path
+from litefs_django.conf.own_litefs import SETUP_HINT
+from litefs_django.conf.parse import parse_settings
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.base import validate_options
 from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
 from litefs_django.db.disabled_node import ENABLE_HINT, describe_replacement
+from litefs_django.system.errors import LiteFSError, SettingsError
 
 
-@check("settings", conf.is_enabled)
+@check("settings", site_conf.is_enabled)
 def check_settings(is_enabled: bool) -> Iterator[CheckMessage]:
     """Report each mistake in LITEFS and in the NAME of a database (E002 to E008), and missing packages (E050).
 
-    `_litefs/config/parse.py` collects the mistakes, each with its id.
+    `conf/parse.py` collects the mistakes, each with its id.
     """
     try:
-        conf.read()
+        site_conf.read()
     except SettingsError as error:
         yield from map(as_error, error.problems)
 
 
 def _is_disabled() -> bool:
-    return not conf.is_enabled()
+    return not site_conf.is_enabled()
 
 
 @check("settings", _is_disabled)
@@ -66,7 +66,7 @@ def check_unknown_keys(is_disabled: bool) -> Iterator[CheckMessage]:
 @check("settings", _is_disabled)
 def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
     """Warn about a database on a LiteFS mount, that does not use this app's ENGINE (W021)."""
-    for alias, path in conf.unguarded_files().items():
+    for alias, path in site_conf.unguarded_files().items():
         yield Warning(
             f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but does not use the ENGINE of litefs_django. Its '
             "writes are not forwarded to the primary.",
@@ -81,7 +81,7 @@ def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
 
     An error would stop runserver and migrate on a developer's computer whose NODE has a default.
     """
-    if conf.is_test_run():
+    if site_conf.is_test_run():
         return
     if name := _listed_name():
         yield Warning(
@@ -91,7 +91,7 @@ def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
             id="litefs_django.W130",
         )
         return
-    for alias, database in conf.databases().items():
+    for alias, database in site_conf.databases().items():
         if message := describe_replacement(alias, database):
             yield Warning(message, hint=ENABLE_HINT, id="litefs_django.W025")
 
@@ -219,9 +219,9 @@ def engine_hint(alias: str) -> str:
     setup = current_setup()
     if setup is Setup.BEFORE_DEPLOY:
         return "Change nothing here: litefs_deploy replicates it, or prints the line that does."
-    if setup is Setup.OWN_LITEFS and alias in conf.unguarded_files():
+    if setup is Setup.OWN_LITEFS and alias in site_conf.unguarded_files():
         return SETUP_HINT
-    values = {"ENGINE": conf.ENGINE, "NAME": Path(settings.DATABASES[alias].get("NAME") or alias).name}
+    values = {"ENGINE": site_conf.ENGINE, "NAME": Path(settings.DATABASES[alias].get("NAME") or alias).name}
     place = "litefs_settings.py" if setup is Setup.DEPLOYED else "the settings"
     return f'Add DATABASES["{alias}"] |= {json.dumps(values)} to {place}, and copy its data with litefs_import.'
 
@@ -234,7 +234,7 @@ def check_mounted_engines(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             yield Error(
                 f'DATABASES["{alias}"]["ENGINE"]: {database["ENGINE"]!r} can lose committed transactions of '
                 f'{str(database["NAME"])!r}, which is on LITEFS["MOUNT_PATH"].',
-                hint=f"Use {conf.ENGINE!r}, or a backend that extends it.",
+                hint=f"Use {site_conf.ENGINE!r}, or a backend that extends it.",
                 id="litefs_django.E017",
             )
 
@@ -258,24 +258,24 @@ def other_sqlite_files() -> dict[str, dict[str, Any]]:
         alias: database
         for alias, database in settings.DATABASES.items()
         if any(name in str(database.get("ENGINE", "")) for name in ("sqlite", "spatialite"))
-        if not conf.uses_litefs(database) and not conf.is_in_memory(database)
+        if not site_conf.uses_litefs(database) and not site_conf.is_in_memory(database)
     }
 
 
-@check("settings", conf.is_enabled)
+@check("settings", site_conf.is_enabled)
 def check_options(is_enabled: bool) -> Iterator[CheckMessage]:
     """Report OPTIONS with which a connection would fail (E021)."""
-    for alias, database in conf.databases().items():
+    for alias, database in site_conf.databases().items():
         try:
-            validate_options(alias, database.get("OPTIONS", {}), is_on_litefs=not conf.is_in_memory(database))
+            validate_options(alias, database.get("OPTIONS", {}), is_on_litefs=not site_conf.is_in_memory(database))
         except ImproperlyConfigured as error:
             yield Error(str(error), id="litefs_django.E021")
 
 
-@check("settings", conf.is_enabled)
+@check("settings", site_conf.is_enabled)
 def check_init_commands(is_enabled: bool) -> Iterator[CheckMessage]:
     """Warn about PRAGMAs that have no effect on LiteFS (W011)."""
-    for alias, database in conf.databases().items():
+    for alias, database in site_conf.databases().items():
         statements = str(database.get("OPTIONS", {}).get("init_command", "")).split(";")
         ignored = []
         for sql in statements:

@@ -10,12 +10,12 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.encoding import force_bytes
 
-from litefs_django import conf
-from litefs_django._litefs.config.conflicts import forwarding_problems
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.system import host_names
-from litefs_django._litefs.system.private_networks import PublicAddressError
 from litefs_django.checks.base import also_check, as_error, check, cluster_settings, own_litefs_settings, valid_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.conflicts import forwarding_problems
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.system import host_names
+from litefs_django.system.addresses import PublicAddressError
 
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.
@@ -71,7 +71,7 @@ def check_route(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 @check("settings", cluster_settings)
 def check_missing_middleware(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about a cluster without LiteFSMiddleware (W031)."""
-    if conf.database_files() and MIDDLEWARE not in settings.MIDDLEWARE:
+    if site_conf.database_files() and MIDDLEWARE not in settings.MIDDLEWARE:
         yield Warning(
             f"MIDDLEWARE: {MIDDLEWARE!r} is missing, so replicas run each view, and fail at its first write.",
             hint="Put it first.",

@@ -18,16 +18,16 @@ from django.conf import global_settings, settings
 from django.core.checks import CheckMessage, Warning
 from django.utils.encoding import force_bytes
 
-from litefs_django import conf
-from litefs_django._litefs.config.plain_values import as_plain, find_texts
-from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
-from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.checks.threads import load_applications, thread_warnings
+from litefs_django.conf import site_conf
+from litefs_django.conf.plain_values import as_plain, find_texts
+from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
+from litefs_django.system.mount_table import is_mounted
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
 _LOCAL_SERVER = re.compile(
@@ -248,7 +248,7 @@ def _find_secret_key() -> Iterator[CheckMessage]:
 def _find_old_databases() -> Iterator[CheckMessage]:
     """Find the files that databases on LiteFS have left at their old place."""
     for path, alias in _database_files().items():
-        if conf.is_enabled() and conf.uses_litefs(settings.DATABASES[alias]) and path.is_file():
+        if site_conf.is_enabled() and site_conf.uses_litefs(settings.DATABASES[alias]) and path.is_file():
             yield Warning(
                 f'DATABASES["{alias}"]: {str(path)!r} is not the database on LiteFS. A backup job that copies it '
                 "copies old data, without an error.",
@@ -259,9 +259,9 @@ def _find_old_databases() -> Iterator[CheckMessage]:
 def _database_files() -> dict[Path, str]:
     """Return the alias of each SQLite file of DATABASES. For a database on LiteFS, include files that it has left."""
     files = {Path(database["NAME"]).absolute(): alias for alias, database in other_sqlite_files().items()}
-    names = {database["NAME"]: alias for alias, database in conf.databases().items()}
-    files |= {conf.plain_file_path(name).absolute(): alias for name, alias in names.items()}
-    if conf.is_enabled():
+    names = {database["NAME"]: alias for alias, database in site_conf.databases().items()}
+    files |= {site_conf.plain_file_path(name).absolute(): alias for name, alias in names.items()}
+    if site_conf.is_enabled():
         aliases = {Path(name).name: alias for name, alias in names.items()}
         files |= {path: aliases[path.name] for path in _project_files() if path.name in aliases}
     return files

@@ -9,17 +9,6 @@ from pathlib import Path
 
 from django.core.checks import CheckMessage, Error, Warning
 
-from litefs_django._litefs.config.directories import (
-    directory_problem,
-    real_mount_path,
-    real_shared_path,
-    temporary_directory,
-)
-from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import BinaryError
-from litefs_django._litefs.install import apparmor, binary, requirements
-from litefs_django._litefs.system.mount_table import file_system_of
 from litefs_django.checks.base import (
     check,
     data_node_settings,
@@ -27,6 +16,12 @@ from litefs_django.checks.base import (
     own_litefs_settings,
     supervised_settings,
 )
+from litefs_django.conf.directories import directory_problem, real_mount_path, real_shared_path, temporary_directory
+from litefs_django.conf.own_litefs import RUN_PATH_HINT
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.litefs.install import apparmor, binary, requirements
+from litefs_django.system.errors import BinaryError
+from litefs_django.system.mount_table import file_system_of
 
 
 @check("machine", data_node_settings, deploy=True)

@@ -10,10 +10,10 @@ from typing import Any
 
 from django.conf import settings
 
-from litefs_django import conf, media_root
-from litefs_django._litefs.config.directories import is_in_any
 from litefs_django.checks.base import own_litefs_settings
-from litefs_django.media_root import SHARES_MEDIA_ROOT
+from litefs_django.conf import media_root, site_conf
+from litefs_django.conf.directories import is_in_any
+from litefs_django.conf.media_root import SHARES_MEDIA_ROOT
 
 
 class Setup(Enum):
@@ -37,9 +37,9 @@ def current_setup() -> Setup:
     if "NODES" in litefs:
         return Setup.BY_HAND
     has_unlisted_nodes = litefs.get("PRIMARY_URL") or litefs.get("FORWARDING", "forward") != "forward"
-    if has_unlisted_nodes or own_litefs_settings() or conf.unguarded_files():
+    if has_unlisted_nodes or own_litefs_settings() or site_conf.unguarded_files():
         return Setup.OWN_LITEFS
-    return Setup.BY_HAND if conf.databases() else Setup.BEFORE_DEPLOY
+    return Setup.BY_HAND if site_conf.databases() else Setup.BEFORE_DEPLOY
 
 
 def nodes_litefs() -> Mapping[str, Any]:

@@ -17,16 +17,16 @@ from django.core.checks import ERROR, CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import salted_hmac
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import is_on_network
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.databases.transaction_files import ltx_files
-from litefs_django._litefs.peers.peers import ask_all_nodes, peers_from_settings
 from litefs_django.checks.caches_sessions_uploads import session_warnings
 from litefs_django.checks.configuration import engine_warning, other_sqlite_files
 from litefs_django.checks.forwarding import check_missing_middleware
 from litefs_django.checks.other_packages import maintenance_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
+from litefs_django.cluster.peers.peers import ask_all_nodes, peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import is_on_network
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.litefs.transaction_files import ltx_files
 
 _EMPTY_SIZE = 4096  # bytes of a SQLite file without tables
 _TIMEOUT = 2.0  # seconds for the other nodes to answer
@@ -91,7 +91,7 @@ def _ignored_files(configured: LiteFSSettings, *, restores: bool) -> Iterator[Ch
     The nodes of a new cluster wait for each other, so it is enough that one of them has the file.
     """
     for database in configured.databases:
-        path = conf.plain_file_path(conf.databases()[database.alias]["NAME"]).absolute()
+        path = site_conf.plain_file_path(site_conf.databases()[database.alias]["NAME"]).absolute()
         # The mount may hang, so look at DATA_PATH first.
         if _is_on_this_node(configured, database.name) or not _has_tables(path):
             continue
@@ -135,9 +135,9 @@ def _is_in_backup(configured: LiteFSSettings, name: str) -> bool:
     if configured.backup is None:
         return False
     # This needs packages that only sites with a backup have.
-    from litefs_django._litefs.backup.catalog import Catalog
-    from litefs_django._litefs.backup.errors import BackupError
-    from litefs_django.db.restoring import open_store
+    from litefs_django.backup.catalog import Catalog
+    from litefs_django.backup.errors import BackupError
+    from litefs_django.backup.opening import open_store
 
     try:
         return bool(Catalog(open_store(configured.backup, name)).all_snapshots)

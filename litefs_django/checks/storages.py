@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.db.models import FileField
 
-from litefs_django.media_root import is_on_disk
+from litefs_django.conf.media_root import is_on_disk
 
 
 def file_fields() -> list[FileField]:

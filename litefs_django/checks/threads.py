@@ -12,7 +12,7 @@ from django.core.checks import CheckMessage, Warning
 from django.utils.module_loading import import_string
 
 from litefs_django.checks.base import also_check, valid_settings
-from litefs_django.jobs import job_of
+from litefs_django.jobs.threads import job_of
 
 _ID = "litefs_django.W016"
 _LOAD_TIMEOUT = 30.0  # seconds

@@ -19,7 +19,7 @@ from django.urls import get_resolver, reverse
 from django.utils.module_loading import import_string
 from django.views.decorators.cache import cache_page
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 # These packages use a cache or send mail only if other code asks for it.
 _ON_REQUEST = ("django", "litefs_django", "ninja", "rest_framework")
@@ -60,7 +60,7 @@ def _find_password_reset() -> str:
 def _find_importer(objects: Iterable[object], modules: Collection[str] = ()) -> str:
     """Return a loaded module that has imported one of the `objects`, or a class of the `modules`."""
     # On a node, an import could query a database that hangs, and litefs_check must still end.
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         _import_site()
     wanted = set(map(id, objects))
     for name, module in sorted(sys.modules.copy().items()):

@@ -1,1 +1,1 @@
-"""The database backend, and what the app knows about a site's reads, writes and migrations."""
+"""The database backend, and what the app knows about a site's reads and writes."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from traceback import walk_stack
 from types import TracebackType
 
-from litefs_django._litefs.config.settings import Node
+from litefs_django.conf.settings import Node
 from litefs_django.exceptions import NotPrimaryError
 
 

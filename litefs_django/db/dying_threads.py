@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from dataclasses import asdict
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.exceptions import NotPrimaryError
 
 _PATIENCE = 1.0  # seconds for the thread's `finally` blocks; the error keeps its frames alive for as long
@@ -22,7 +22,7 @@ _errors: dict[threading.Thread, NotPrimaryError] = {}  # the last one of each th
 def watch(error: NotPrimaryError) -> None:
     """Report to the supervisor if the error ends the current thread. Call this just before raising it."""
     thread = threading.current_thread()
-    if thread is threading.main_thread() or not conf.is_enabled():
+    if thread is threading.main_thread() or not site_conf.is_enabled():
         return
     is_watched = thread in _errors
     _errors[thread] = error
@@ -44,11 +44,11 @@ def _report_death(thread: threading.Thread) -> None:
 
 def _report(name: str) -> None:
     # These modules need Linux.
-    from litefs_django._litefs.errors import SupervisorError
-    from litefs_django._litefs.health.rules import Rule
-    from litefs_django._litefs.peers.control import ask
+    from litefs_django.cluster.peers.control import ask
+    from litefs_django.health.rules import Rule
+    from litefs_django.system.errors import SupervisorError
 
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     message = f"The site's thread {name!r} has died, because it tried to write on a replica."
     problems = [asdict(Rule.THREAD_DIED.problem(message, settings.cluster.this_node.name))]
     process = os.getpid()

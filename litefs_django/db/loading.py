@@ -13,11 +13,11 @@ from typing import Any, NoReturn
 from django.core.management.base import BaseCommand
 from django.db.utils import OperationalError
 
-from litefs_django import conf, media_root
-from litefs_django._litefs.system import skipped_writes
-from litefs_django._litefs.system.supervised import is_supervised
+from litefs_django.conf import media_root, site_conf
 from litefs_django.db.log import logger, print_unsaved_record
 from litefs_django.exceptions import NotPrimaryError
+from litefs_django.ipc import skipped_writes
+from litefs_django.ipc.supervised import is_supervised
 
 NEEDS_DATABASE = (
     "The site queries the database at import or in ready(), so this command needs a running node with data. To avoid "
@@ -81,7 +81,7 @@ def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
     _warn_once(error.alias, sql)
     print_unsaved_record()
     if is_supervised() and not is_logging:
-        skipped_writes.note(conf.get_settings().run_path)
+        skipped_writes.note(site_conf.get_settings().run_path)
     if returns_rows:
         # The row of a log record needs no id.
         cursor.execute("SELECT NULL")
@@ -113,7 +113,7 @@ def run_command_without_site() -> None:
     if len(argv) > 1 and argv[1] in _COMMANDS:
         _has_begun_command = True
         media_root.stop_waiting_for_models()
-        conf.read.cache_clear()
+        site_conf.read.cache_clear()
         _leave_loader()
         _run_and_exit(import_module(f"litefs_django.management.commands.{argv[1]}").Command(), argv)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from litefs_django._litefs.errors import LiteFSError
+from litefs_django.system.errors import LiteFSError
 
 
 class DeployError(LiteFSError):

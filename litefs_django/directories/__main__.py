@@ -10,8 +10,8 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django._litefs.peers import applications
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.cluster.peers import applications
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
 
 
 def main(run_path: str, mounts: str) -> None:

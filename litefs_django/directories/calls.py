@@ -14,15 +14,16 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, transaction
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.directories import free_space
-from litefs_django._litefs.errors import MountError
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import free_space
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
 from litefs_django.directories import database
 from litefs_django.directories.changes import Changes
 from litefs_django.directories.tree import as_error
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.forwarding import function_calls
+from litefs_django.system.errors import MountError
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -44,7 +45,7 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
     call = f"{_as_id_prefix(time.time_ns())}-{secrets.token_hex(8)}"
     if not database.is_on_litefs():
         return _apply(call, directory, name, arguments, data)
-    timeout = conf.get_settings().forwarding_timeout
+    timeout = site_conf.get_settings().forwarding_timeout
     deadline = time.monotonic() + timeout
     # While a change waits, Linux blocks lookups in its directory. So only the first ones of an outage wait.
     if time.monotonic() < _outage_noticed_at + timeout and node.primary() is None:
@@ -70,7 +71,7 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
 
 
 def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
-    if node.is_primary() or len(conf.get_settings().cluster.data_nodes) == 1:
+    if node.is_primary() or len(site_conf.get_settings().cluster.data_nodes) == 1:
         return _apply(call, directory, name, arguments, data)
     from litefs_django.forwarding import function_caller  # a primary never needs its memory
 
@@ -133,6 +134,6 @@ def _record_attempt(changes: Changes, call: str) -> int:
 
 def check_space(size: int) -> None:
     """Raise ENOSPC unless this node can store so many bytes: in the database, and in LiteFS's transaction files."""
-    free = free_space(conf.get_settings().data_path)
+    free = free_space(site_conf.get_settings().data_path)
     if free is not None and free < 2 * size + SPARE_SPACE:
         raise as_error(errno.ENOSPC)

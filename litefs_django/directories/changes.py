@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
-from litefs_django.db.handed_out.upload_names import VERSION, marker, parse_version, version_mark, version_range
+from litefs_django.db.used_ids.upload_names import VERSION, marker, parse_version, version_mark, version_range
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.tree import Entry, Tree, as_error, new_id, split
 

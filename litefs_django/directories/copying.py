@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
-from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.db.used_ids.upload_names import DELETED, marker
 from litefs_django.directories import links
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.store import PART_SIZE, Store

@@ -10,8 +10,8 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import ConnectionHandler
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
 
 ALIAS = DIRECTORIES_DATABASE.alias
 NAME = DIRECTORIES_DATABASE.name
@@ -68,7 +68,7 @@ def connected() -> Iterator[Any]:
 
 
 def _create() -> Any:
-    values: dict[str, Any] = {"ENGINE": conf.ENGINE, "NAME": NAME, "OPTIONS": _OPTIONS}
+    values: dict[str, Any] = {"ENGINE": site_conf.ENGINE, "NAME": NAME, "OPTIONS": _OPTIONS}
     if _file is not None:
         values |= {"ENGINE": "django.db.backends.sqlite3", "NAME": _file}
     connection = ConnectionHandler({DEFAULT_DB_ALIAS: {}, ALIAS: values}).create_connection(ALIAS)

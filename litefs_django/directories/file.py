@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import IO
 
-from litefs_django import conf
-from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
+from litefs_django.conf import site_conf
 from litefs_django.directories import calls
 from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.directories.tree import Entry, as_error, split
+from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -225,7 +225,7 @@ class File:
             calls.check_space(size)
         if self._copy is None:
             # /tmp may be in memory.
-            copy = tempfile.TemporaryFile(dir=conf.get_settings().data_path)  # noqa: SIM115
+            copy = tempfile.TemporaryFile(dir=site_conf.get_settings().data_path)  # noqa: SIM115
             try:
                 self._store.copy(self.entry, copy)
             except BaseException:

@@ -8,8 +8,8 @@ import os
 import stat
 from pathlib import Path
 
-from litefs_django import conf
-from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.conf import site_conf
+from litefs_django.db.used_ids.upload_names import DELETED
 from litefs_django.directories import fuse, links
 from litefs_django.directories.file import File
 from litefs_django.directories.fuse import Request
@@ -189,7 +189,7 @@ class FileSystem:
             raise as_error(errno.EACCES)
 
     def describe_disk(self, request: Request) -> bytes:
-        return fuse.as_disk(os.statvfs(conf.get_settings().data_path))
+        return fuse.as_disk(os.statvfs(site_conf.get_settings().data_path))
 
     # Files
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from litefs_django import conf
-from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
+from litefs_django.conf import site_conf
 from litefs_django.directories.file import File
 from litefs_django.directories.tree import as_error, split
+from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
 
 _SQLITE_FLAGS = os.O_RDWR | os.O_NOFOLLOW  # of a database (os_unix.c); mkstemp() adds O_EXCL
 _EXIT_CODE_INDEX = 49  # among the fields of /proc/PID/stat after the program's name (proc_pid_stat(5))
@@ -153,7 +153,7 @@ def _refuse_database(file: File) -> None:
     file.fail(
         errno.EPERM,
         "SQLite cannot write to it, because the nodes share only whole files, and no locks. Add the database to "
-        f"DATABASES, with the ENGINE {conf.ENGINE}.",
+        f"DATABASES, with the ENGINE {site_conf.ENGINE}.",
     )
     file.raise_if_failed()
 

@@ -13,7 +13,7 @@ import re
 import sys
 from pathlib import Path
 
-from litefs_django._litefs import shared_mounts
+from litefs_django.ipc import shared_mounts
 
 _ROOT = "\0"  # no real target has this character
 _MAX_LINKS = 40  # as in Linux

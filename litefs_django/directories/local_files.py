@@ -10,10 +10,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django import conf
-from litefs_django._litefs import shared_mounts
+from litefs_django.conf import site_conf
 from litefs_django.directories import copying
 from litefs_django.directories.store import Store
+from litefs_django.ipc import shared_mounts
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -27,7 +27,7 @@ _LASTING = {copying.NOT_A_FILE, copying.NOT_UTF8, copying.OUTER_DIRECTORY, _CONF
 def bring_along_once(store: Store, mount_path: Path, local: str) -> bool:
     """Copy the files in `local`, unless they are as they were the last time. Return False if that is impossible now."""
     digest = hashlib.sha256(os.fsencode(f"{store.name}\0{mount_path}")).hexdigest()[:16]
-    record = conf.get_settings().data_path / f"brought-{digest}"
+    record = site_conf.get_settings().data_path / f"brought-{digest}"
     try:
         fingerprint = copying.fingerprint(local)
         problems = _read_record(record, fingerprint)
@@ -94,4 +94,4 @@ class _Progress:
             self._reported_at = time.monotonic()
             logger.info("copying the local files of %s: %d of %d", self._mount_path, *self._counts)
             with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
-                shared_mounts.record_change(conf.get_settings().run_path, shared_mounts.COPYING)
+                shared_mounts.record_change(site_conf.get_settings().run_path, shared_mounts.COPYING)

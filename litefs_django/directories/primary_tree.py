@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from litefs_django import node
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.directories import database
 from litefs_django.directories.tree import Tree
 from litefs_django.forwarding import function_calls
+from litefs_django.system.threads import run_in_thread
 
 _TIMEOUT = 2.0  # seconds; the call itself would wait for the next primary
 

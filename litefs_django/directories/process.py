@@ -22,18 +22,19 @@ from typing import NamedTuple, NoReturn
 import django
 from django.core.signals import request_started
 
-from litefs_django import conf, node
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.system.log_format import LevelFormatter
-from litefs_django._litefs.system.mount_table import top_mount
-from litefs_django._litefs.system.system_calls import limit_free_memory
-from litefs_django._litefs.system.threads import Loop
-from litefs_django._litefs.system.waiting import wait_for
+from litefs_django import node
+from litefs_django.conf import site_conf
 from litefs_django.directories import calls, fuse, handles, replica
 from litefs_django.directories.changes import KEEP_REPLACED
 from litefs_django.directories.file_system import FileSystem
 from litefs_django.directories.local_files import bring_along_once
 from litefs_django.directories.store import Store
+from litefs_django.ipc import shared_mounts
+from litefs_django.ipc.log_format import LevelFormatter
+from litefs_django.system.mount_table import top_mount
+from litefs_django.system.system_calls import limit_free_memory
+from litefs_django.system.threads import Loop
+from litefs_django.system.waiting import wait_for
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -61,7 +62,7 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     request_started.send(None)  # the backend keeps its read lock only in a process that serves
-    if conf.get_settings().allow_other and not handles.sees_other_users():
+    if site_conf.get_settings().allow_other and not handles.sees_other_users():
         logger.warning(
             "litefs_run lacks CAP_SYS_PTRACE, so a file that another user writes in a shared directory may be saved "
             "incomplete. Run it as root with that capability, or run all programs as the user of litefs_run."
@@ -86,7 +87,7 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
 
 def _publish_backlog(txid: int) -> None:
     with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
-        shared_mounts.record_backlog(conf.get_settings().run_path, txid)
+        shared_mounts.record_backlog(site_conf.get_settings().run_path, txid)
 
 
 def _start(work: Callable[[], object]) -> None:
@@ -149,7 +150,7 @@ def _take_over(path: Path, receiver: socket.socket) -> int | None:
 
 def _mount(mount: Mount) -> int:
     options = [f"fsname={shared_mounts.SOURCE}"]
-    if conf.get_settings().allow_other:
+    if site_conf.get_settings().allow_other:
         options.append("allow_other")
     shared_mounts.unmount(mount.path)  # of a process that has died
     _set_writable(mount.descriptor, is_writable=True)

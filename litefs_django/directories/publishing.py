@@ -19,8 +19,8 @@ from django.core.files.storage import FileSystemStorage
 from django.http import Http404
 from django.views import static
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import real_shared_path
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import real_shared_path
 
 
 @cache
@@ -76,9 +76,9 @@ def _opened_path(file: IO[Any]) -> Path:
 
 def _shared_root(name: str | Path) -> Path | None:
     """Return the real path of the first shared directory that this path enters."""
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return None
-    roots = [real_shared_path(root) for _, root in conf.get_settings().shared_directories]
+    roots = [real_shared_path(root) for _, root in site_conf.get_settings().shared_directories]
     path = Path(name).absolute()
     for step in (*reversed(path.parents), path):
         with suppress(ValueError):  # a null character

@@ -17,13 +17,14 @@ from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
-from litefs_django import conf, node
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSApiError, MountError
-from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django import node
+from litefs_django.cluster.peers.peers import Peers
+from litefs_django.conf import site_conf
 from litefs_django.directories import primary_tree
 from litefs_django.directories.database import NAME
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system.errors import LiteFSApiError, MountError
 
 # Seconds.
 _PATIENCE = 0.25  # for replication, before the primary is asked
@@ -125,7 +126,7 @@ def is_ahead_of_rows() -> bool:
     if _own_txid() < answer.txids.get(NAME, 0):
         return False
     # The answer omits a database that had no transaction.
-    names = {*answer.txids, *(database.name for database in conf.get_settings().databases)} - {NAME}
+    names = {*answer.txids, *(database.name for database in site_conf.get_settings().databases)} - {NAME}
     return all(_own_txid(name) <= answer.txids.get(name, 0) for name in names)
 
 
@@ -137,7 +138,7 @@ def catch_up(key: str) -> bool:
     """Let this node show what the primary has now for this key. Return True if that may have changed anything."""
     global _last_failure
     primary = node.primary()
-    if primary is None or primary not in conf.get_settings().cluster.others:
+    if primary is None or primary not in site_conf.get_settings().cluster.others:
         return False
     failure = _last_failure
     if failure is not None and failure.primary == primary.name and time.monotonic() < failure.at + _PAUSE_AFTER_TIMEOUT:
@@ -187,7 +188,7 @@ def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
 
 
 def _own_txid(name: str = NAME) -> int:
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     try:
         position = LiteFSMount(settings.mount_path, settings.run_path).position(name)
     except MountError:  # LiteFS restarts
@@ -197,5 +198,5 @@ def _own_txid(name: str = NAME) -> int:
 
 @cache
 def _peers() -> Peers:
-    config = SupervisorConfig.read(conf.get_settings().run_path / "node.json")
+    config = SupervisorConfig.read(site_conf.get_settings().run_path / "node.json")
     return replace(config.peers, idle={})

@@ -14,15 +14,16 @@ from typing import IO, Any, TypeVar
 
 from django.db import DatabaseError
 
-from litefs_django import conf, node
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
+from litefs_django import node
+from litefs_django.conf import site_conf
 from litefs_django.directories import calls, database, replica
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.primary_tree import NoAnswer, PrimaryTree
 from litefs_django.directories.tree import Entry, Tree, as_error, new_id
+from litefs_django.ipc import shared_mounts
+from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
+from litefs_django.system.errors import MountError
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -197,7 +198,7 @@ class Store:
         """Wait until this node shows a change, and let the middleware add it to the visitor's position cookie."""
         if not database.is_on_litefs():
             return
-        settings = conf.get_settings()
+        settings = site_conf.get_settings()
         if not replica.show(outcome.txid, map(self._key, paths), settings.forwarding_timeout):
             logger.error("a change of the shared directory %r is saved, but has not reached this node", self.name)
             # The caller would go on with a file that it cannot find, or with the old content.

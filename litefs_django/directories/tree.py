@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from django.db import OperationalError
 
 from litefs_django.db import direct_read
-from litefs_django.db.handed_out import upload_names
+from litefs_django.db.used_ids import upload_names
 from litefs_django.directories.database import CHUNK_SIZE
 
 _BY_IDENTITY = "FROM litefs_entries WHERE directory = %s AND identity = %s AND content IS NULL"

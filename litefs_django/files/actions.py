@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from functools import partial
+from glob import escape
+from importlib.util import find_spec
 from pathlib import Path
 
 from django.apps import apps
@@ -22,18 +24,18 @@ from django.db import DatabaseError, DataError, connections, router
 from django.db.models import FileField, Model
 from django.utils.timezone import now
 
-from litefs_django import conf
-from litefs_django._litefs.errors import MountError
 from litefs_django.checks.setups import is_shared, uploads_directory
 from litefs_django.checks.storages import media_prefixes
-from litefs_django.db.evidence import confirmed_reads
-from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import linked_files, thumbnails
+from litefs_django.conf import site_conf
+from litefs_django.data.progress import InterruptibleProgress
+from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.used_ids.upload_names import DELETED
+from litefs_django.files import linked_files
 from litefs_django.files.added_databases import find_added, temporary_alias
 from litefs_django.files.models import MediaFile
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.storage import DatabaseStorage
-from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.system.errors import MountError
 
 # A form may save its file long before the row that refers to it.
 _MIN_AGE = timedelta(days=1)
@@ -81,7 +83,7 @@ class Actions:
 
     def find_unused(self, *, delete: bool, keep: Sequence[str]) -> None:
         """Print the files that no row refers to, except those that match a pattern in `keep`."""
-        keep = [*keep, *thumbnails.patterns()]
+        keep = [*keep, *_thumbnail_patterns()]
         names = _used_names(is_confirmed=delete)
         used = {_normalized(name) for name in names if name}
         if self._shared is None:
@@ -188,7 +190,7 @@ def _used_names(*, is_confirmed: bool) -> set[str]:
 
     A failover may undo what this node has read, so a deletion needs `is_confirmed`.
     """
-    with confirmed_reads(conf.databases() if is_confirmed else []):
+    with confirmed_reads(site_conf.databases() if is_confirmed else []):
         names = {
             name
             for model, column in _file_columns()
@@ -304,3 +306,13 @@ def _problem(name: str, mode: int) -> str | None:
     except UnicodeEncodeError:
         return "its name is not UTF-8. Rename it, for example with convmv."
     return None
+
+
+def _thumbnail_patterns() -> list[str]:
+    """Return fnmatch patterns for imagekit and sorl-thumbnail, which do not recreate a deleted thumbnail."""
+    prefixes = {
+        "imagekit": getattr(settings, "IMAGEKIT_CACHEFILE_DIR", "CACHE/images"),
+        "sorl": getattr(settings, "THUMBNAIL_PREFIX", "cache/"),
+    }
+    # A site can use imagekit without its app, and import it only inside a view.
+    return [f"{escape(str(prefix))}*" for name, prefix in prefixes.items() if find_spec(name)]

@@ -9,9 +9,9 @@ from pathlib import Path
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import ConnectionHandler
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
 
 
 def find_added() -> list[Path]:
@@ -19,18 +19,18 @@ def find_added() -> list[Path]:
 
     Raise MountError or OSError if the list may be incomplete.
     """
-    names = conf.database_files().values()
-    if conf.databases() and not names:  # a test, whose databases are in memory
+    names = site_conf.database_files().values()
+    if site_conf.databases() and not names:  # a test, whose databases are in memory
         return []
-    if not conf.is_enabled_in_settings():
-        known = {conf.plain_file_path(name) for name in names}
-        beside = sorted(conf.in_base_directory("").iterdir())
+    if not site_conf.is_enabled_in_settings():
+        known = {site_conf.plain_file_path(name) for name in names}
+        beside = sorted(site_conf.in_base_directory("").iterdir())
         return [path for path in beside if path not in known and _is_database(path)]
 
     # Windows cannot import this module.
-    from litefs_django._litefs.databases.mount import LiteFSMount
+    from litefs_django.litefs.mount import LiteFSMount
 
-    mount = LiteFSMount(conf.get_settings().mount_path)
+    mount = LiteFSMount(site_conf.get_settings().mount_path)
     added = mount.database_names() - {Path(name).name for name in names} - {DIRECTORIES_DATABASE.name}
     return [mount.mount_path / name for name in sorted(added)]
 
@@ -47,7 +47,7 @@ def temporary_alias(path: Path) -> Iterator[str]:
     """Yield an alias for one of these databases. Close it afterwards, because a site may have thousands."""
     alias = str(path.absolute())
     # The site's own ENGINE may load extensions that this database needs, too.
-    engine = next((database["ENGINE"] for database in conf.databases().values()), conf.ENGINE)
+    engine = next((database["ENGINE"] for database in site_conf.databases().values()), site_conf.ENGINE)
     handler = ConnectionHandler({DEFAULT_DB_ALIAS: {}, alias: {"ENGINE": engine, "NAME": path.name}})
     connections[alias] = handler[alias]
     try:

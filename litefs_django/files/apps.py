@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import sys
+from functools import cache, wraps
+from typing import Any
 
 from django.apps import AppConfig
+from django.db.migrations.executor import MigrationExecutor
 
 
 class FilesConfig(AppConfig):
@@ -18,6 +21,23 @@ class FilesConfig(AppConfig):
 
         if sys.platform == "win32":  # it has no deployed sites
             return
-        from litefs_django.files import django_patches
+        from litefs_django.deploy.uploads import django_patches
 
         django_patches.apply()
+        _create_tables_first()
+
+
+@cache
+def _create_tables_first() -> None:
+    """Migrate this app before all others, because any migration may store a file.
+
+    With `run_before`, Django would reject the history of an existing database.
+    """
+    original = MigrationExecutor.migration_plan
+
+    @wraps(original)
+    def migration_plan(executor: MigrationExecutor, targets: Any, clean_start: bool = False) -> Any:
+        files_first = sorted(targets, key=lambda target: target[0] != FilesConfig.label)
+        return original(executor, files_first, clean_start)
+
+    MigrationExecutor.migration_plan = migration_plan  # type: ignore[assignment, method-assign]

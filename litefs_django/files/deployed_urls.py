@@ -7,9 +7,9 @@ from importlib import import_module
 from django.conf import settings
 from django.urls import path
 
-from litefs_django.files import media_url
-from litefs_django.files.deployed_views import has_signatures, uploaded_file
-from litefs_django.files.routing import UploadPattern
+from litefs_django.deploy.uploads import media_url
+from litefs_django.deploy.uploads.routing import UploadPattern
+from litefs_django.deploy.uploads.views import has_signatures, uploaded_file
 
 _site = import_module(settings.SITE_URLCONF)  # type: ignore[misc]
 

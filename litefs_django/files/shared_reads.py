@@ -16,13 +16,13 @@ from typing import NamedTuple, TypeVar
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 
-from litefs_django import conf
-from litefs_django._litefs import shared_mounts
+from litefs_django.conf import site_conf
 from litefs_django.db import current_request
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, Tree
 from litefs_django.files.chunk_reader import BLOCK_SIZE, MEGABYTE, ChunkReader, Chunks, megabytes_per_query
+from litefs_django.ipc import shared_mounts
 
 T = TypeVar("T")
 
@@ -40,9 +40,9 @@ class SharedFile(NamedTuple):
 
 def find(path: str) -> SharedFile | None:
     """Return the file at an absolute and normalized path, or None if the caller has to use the mount."""
-    if not apps.ready or not conf.is_enabled():
+    if not apps.ready or not site_conf.is_enabled():
         return None
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     for name, root in settings.shared_directories:
         if path.startswith(f"{root}/") and not has_backlog():
             store = Store(name)
@@ -56,7 +56,7 @@ def find(path: str) -> SharedFile | None:
 
 def has_backlog() -> bool:
     """Return True while the mount reads any file from the primary, because this node's copy is too old."""
-    return conf.is_enabled() and bool(shared_mounts.backlog_txid(conf.get_settings().run_path))
+    return site_conf.is_enabled() and bool(shared_mounts.backlog_txid(site_conf.get_settings().run_path))
 
 
 def _query(store: Store, read: Callable[[Tree], T]) -> T:

@@ -11,9 +11,10 @@ from django.utils.deconstruct import deconstructible
 
 from litefs_django import node
 from litefs_django.db import current_request
-from litefs_django.db.handed_out.upload_names import marker
-from litefs_django.files import media_url, shared_reads, versions
-from litefs_django.files.signed_storage import SignedStorage, are_all_public
+from litefs_django.db.used_ids.upload_names import marker
+from litefs_django.deploy.uploads import media_url, versions
+from litefs_django.deploy.uploads.signed_storage import SignedStorage, are_all_public
+from litefs_django.files import shared_reads
 
 
 @deconstructible(path="litefs_django.files.shared_storage.SharedStorage")

@@ -21,7 +21,7 @@ from django.utils.encoding import force_bytes
 
 from litefs_django.checks.setups import uploads_directory
 from litefs_django.db import direct_read
-from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.db.used_ids.upload_names import DELETED
 from litefs_django.files.chunk_reader import BLOCK_SIZE, NOT_ON_DISK, ChunkReader, Chunks, megabytes_per_query
 from litefs_django.files.models import Chunk, MediaFile
 

@@ -24,7 +24,7 @@ from django.shortcuts import get_object_or_404
 from django.utils.http import content_disposition_header
 from django.views.decorators.http import conditional_page, require_safe
 
-from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.db.used_ids.upload_names import DELETED
 from litefs_django.directories.publishing import served_path
 from litefs_django.files import shared_reads
 from litefs_django.files.chunk_reader import BLOCK_SIZE

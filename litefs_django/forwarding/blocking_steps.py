@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from django.http import HttpRequest
 
 from litefs_django.forwarding.original_request import OriginalRequest
-from litefs_django.forwarding.transport import OutgoingRequest
+from litefs_django.forwarding.wire.transport import OutgoingRequest
 
 T = TypeVar("T")
 

@@ -13,15 +13,17 @@ from django.db.transaction import TransactionManagementError
 from django.db.utils import OperationalError
 from django.http.response import HttpResponseBase
 
-from litefs_django import conf, node
-from litefs_django._litefs import overload
-from litefs_django._litefs.config.conflicts import forwarding_problems
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.conflicts import forwarding_problems
 from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
-from litefs_django.forwarding import function_calls, other_databases, read_your_writes
+from litefs_django.forwarding import function_calls, read_your_writes
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.flow_runner import run_steps
-from litefs_django.forwarding.transport import ConnectionLost, PrimaryResponse, close_resources
+from litefs_django.forwarding.running import other_databases
+from litefs_django.forwarding.wire.transport import ConnectionLost, PrimaryResponse, close_resources
+from litefs_django.ipc import overload
 
 
 def call(
@@ -33,7 +35,7 @@ def call(
     function `subject`, by default its `name`.
     """
     subject = subject or name
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     if problems := forwarding_problems(settings):
         raise ImproperlyConfigured("\n".join(map(str, problems)))
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
@@ -68,7 +70,7 @@ def _read(subject: str, response: HttpResponseBase) -> bytes:
     # Only this node's own 503 shows that nothing has run. One from the primary's address may come from a proxy.
     if status == 503 and body and not isinstance(response, PrimaryResponse):
         message = f"{subject} was not called, because no primary was available. {json.loads(body)['message']}"
-        raise NotPrimaryError(message, DEFAULT_DB_ALIAS, conf.get_settings().cluster.this_node, node.primary())
+        raise NotPrimaryError(message, DEFAULT_DB_ALIAS, site_conf.get_settings().cluster.this_node, node.primary())
     if response.has_header(overload.HEADER):
         raise OperationalError(f"{subject} was not called, because the primary is overloaded. Nothing was saved.")
     if 300 <= status < 500:

@@ -23,7 +23,7 @@ from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest, HttpResponse, HttpResponseForbidden
 from django.http.response import HttpResponseBase
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 PATH = "/litefs/call"
 CONTENT_TYPE = "application/x-litefs-call+json"
@@ -121,7 +121,7 @@ def result_of(body: bytes) -> Any:
 
 
 def _signer() -> signing.Signer:
-    key, *fallback_keys = conf.get_settings().secrets
+    key, *fallback_keys = site_conf.get_settings().secrets
     return signing.Signer(key=key, fallback_keys=[*fallback_keys], salt=__name__)
 
 

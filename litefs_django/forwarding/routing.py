@@ -18,7 +18,7 @@ from django.urls import Resolver404, ResolverMatch, get_resolver, resolve
 from django.utils import translation
 from django.utils._os import safe_join
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 V = TypeVar("V")
 
@@ -121,7 +121,7 @@ def is_anonymous(request: HttpRequest) -> bool:
 
 
 def _saves_session(request: HttpRequest) -> bool:
-    return conf.writes_session_in_each_request() and settings.SESSION_COOKIE_NAME in request.COOKIES
+    return site_conf.writes_session_in_each_request() and settings.SESSION_COOKIE_NAME in request.COOKIES
 
 
 def will_write(request: HttpRequest, route: Route) -> bool:

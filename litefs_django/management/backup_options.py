@@ -7,11 +7,11 @@ from pathlib import Path
 from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django import conf
-from litefs_django._litefs.config.validators import backup_url, database_name_problem
-from litefs_django._litefs.install.extras import missing_packages, pip_command
 from litefs_django.checks.configuration import other_sqlite_files
-from litefs_django.management.base import deployed_hint
+from litefs_django.conf import site_conf
+from litefs_django.conf.required import deployed_hint
+from litefs_django.conf.validators import backup_url, database_name_problem
+from litefs_django.system.extras import missing_packages, pip_command
 
 
 def add_url_argument(parser: CommandParser) -> None:
@@ -23,7 +23,7 @@ def find_url(url: str | None) -> str:
     if url is None and not hasattr(settings, "LITEFS"):
         raise CommandError(f'These settings have no LITEFS["BACKUP"]. Add --url. {deployed_hint()}'.rstrip())
     try:
-        found = conf.read().backup if url is None else backup_url(url)
+        found = site_conf.read().backup if url is None else backup_url(url)
     except ValueError as error:
         raise CommandError(f"--url {url!r} {error}. Write a URL, like 's3://my-bucket/mysite'.") from error
     if missing := missing_packages("backup"):
@@ -38,7 +38,7 @@ def database_names() -> dict[str, str]:
     plain = {}
     if not hasattr(settings, "LITEFS"):
         plain = {alias: database["NAME"] for alias, database in other_sqlite_files().items()}
-    return {alias: Path(str(name)).name for alias, name in (plain | conf.database_files()).items()}
+    return {alias: Path(str(name)).name for alias, name in (plain | site_conf.database_files()).items()}
 
 
 def find_file(name: str) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 
-from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django.forwarding import function_caller, function_calls
+from litefs_django.health.status.results import Finding
 
 
 def _do_nothing() -> None:

@@ -6,7 +6,7 @@ import sys
 
 from django.core.management.base import CommandError
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 
 class _NeedsLinux(SystemExit, CommandError):
@@ -22,5 +22,5 @@ def refuse_windows() -> None:
 
 def refuse_litefs_on_windows() -> None:
     """Refuse a command that also works without LiteFS, unless LiteFS is disabled."""
-    if sys.platform == "win32" and conf.is_enabled():
+    if sys.platform == "win32" and site_conf.is_enabled():
         raise CommandError('LiteFS does not run on Windows. Use WSL 2, or set LITEFS["ENABLED"] to False.')

@@ -1,1 +1,1 @@
-"""Health checks, metrics and signals."""
+"""Publishes the health of a node: the endpoints under /litefs/, metrics and signals."""

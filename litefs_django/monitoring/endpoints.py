@@ -11,10 +11,11 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.utils.http import http_date
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.install.extras import pip_command
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.monitoring import health_checks
+from litefs_django.system.extras import pip_command
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "serving": ("lag",), "liveness": ()}
@@ -41,7 +42,7 @@ def is_endpoint(path: str, settings: LiteFSSettings) -> bool:
 
 def find_endpoint(request: HttpRequest) -> Callable[[], HttpResponse] | None:
     """Return the function that responds to this URL, or None for the project's own URLs. The function may block."""
-    if not is_endpoint(request.path_info, conf.get_settings()):
+    if not is_endpoint(request.path_info, site_conf.get_settings()):
         return None
     name = request.path_info.removeprefix("/litefs/").removesuffix("/")
     return partial(_respond, request, name)
@@ -69,7 +70,7 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def _read_metrics(request: HttpRequest) -> HttpResponse:
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     if reason := access_problem(request, settings):
         return JsonResponse({"reason": reason}, status=403)
     try:
@@ -82,7 +83,7 @@ def _read_metrics(request: HttpRequest) -> HttpResponse:
 
 def _run_check(request: HttpRequest, name: str) -> HttpResponse:
     """Respond with 200 if this node passes the check, otherwise with 503. Raise InvalidParameter."""
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     max_lag = _read_lag(request, _CHECKS[name])
     if name == "serving":  # "readiness" for the public, without names or reasons
         # In an outage, this node answers no visitor who is logged in. It may be the only one that is cut off.

@@ -8,15 +8,15 @@ from functools import lru_cache, partial
 from pathlib import Path
 
 from litefs_django import node
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.config.directories import real_shared_path
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.errors import OTHER_SUPERVISOR
-from litefs_django._litefs.system.mount_table import litefs_devices
-from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.conf.directories import real_shared_path
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.ipc import shared_mounts
+from litefs_django.ipc.node_file import NodeFile, is_litefs_up
+from litefs_django.system.errors import OTHER_SUPERVISOR
+from litefs_django.system.mount_table import litefs_devices
+from litefs_django.system.threads import run_in_thread
 
 _TIMEOUT = 1.0  # seconds for a mount to respond, as in `node.status()`
 

@@ -16,20 +16,20 @@ from prometheus_client.multiprocess import MultiProcessCollector, mark_process_d
 from prometheus_client.registry import Collector
 
 from litefs_django import node
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.diagnosis.roles import distances, role_reasons
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.health.backup import backup_reports
-from litefs_django._litefs.health.facts import Facts, gather_facts
-from litefs_django._litefs.health.in_sync import find_standbys, out_of_sync_times
-from litefs_django._litefs.health.judge import find_problems
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.peers.peers import local_litefs_url
-from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django._litefs.system.file_lock import FileLock
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.cluster.peers.peers import local_litefs_url
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.health.backup import backup_reports
+from litefs_django.health.facts import Facts, gather_facts
+from litefs_django.health.in_sync import find_standbys, out_of_sync_times
+from litefs_django.health.judge import find_problems
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.health.status.roles import distances, role_reasons
+from litefs_django.litefs.api import LiteFSClient
+from litefs_django.system.atomic_file import AtomicFile
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.file_lock import FileLock
+from litefs_django.system.paths import exists
+from litefs_django.system.threads import run_in_thread
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -15,7 +15,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django_prometheus import db
 
-from litefs_django import conf, metrics
+from litefs_django import metrics
+from litefs_django.conf import site_conf
 
 
 class QueryMetrics:
@@ -46,7 +47,7 @@ class QueryMetrics:
 
 
 def observe_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-    if conf.uses_litefs(connection.settings_dict):
+    if site_conf.uses_litefs(connection.settings_dict):
         metrics.update(partial(_observe, connection))
 
 

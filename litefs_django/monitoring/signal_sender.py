@@ -26,20 +26,21 @@ from django.core.signals import request_started
 from django.db import connections
 from django.dispatch import Signal
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.directories import is_full
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.deploy_commands import LOGS, RESTART, with_command
-from litefs_django._litefs.health.replication import connection_problems
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.system.file_lock import FileLock, signals_path
-from litefs_django._litefs.system.json_records import from_json
-from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django._litefs.system.paths import exists
+from litefs_django import node
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import is_full
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.health.deploy_commands import LOGS, RESTART, with_command
+from litefs_django.health.replication import connection_problems
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.ipc.node_file import NodeFile
 from litefs_django.signals import became_primary, became_replica, health_changed, primary_changed
+from litefs_django.system.file_lock import FileLock, signals_path
+from litefs_django.system.json_records import from_json
+from litefs_django.system.paths import exists
 
 logger = logging.getLogger("litefs_django.signals")
 
@@ -125,7 +126,7 @@ def node_problems(settings: LiteFSSettings, status: NodeStatus) -> Iterator[Prob
         fix = with_command(f"The log of {'LiteFS' if is_own else 'litefs_run'} contains the reason.", LOGS, status.name)
         yield Rule.NODE_DOWN.problem(f"{status.name}: {status.error}", status.name, fix)
     elif is_own and not status.is_primary:
-        from litefs_django._litefs.health.own_node import replica_problems  # slow, and most servers do not need it
+        from litefs_django.health.own_node import replica_problems  # slow, and most servers do not need it
 
         yield from replica_problems(settings, status.primary, status.lag)
     elif not status.is_primary:
@@ -138,7 +139,7 @@ def _run() -> None:
     """Wait for the lock, and then send the signals. Wait again if the locked file is removed."""
     global _is_running
     _is_running = True
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     while True:
         try:
             with closing(FileLock(signals_path(settings.run_path))) as lock:

@@ -34,12 +34,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 
-from litefs_django._litefs.system.threads import Loop
 from litefs_django.server.pace import TURN, Pace
-from litefs_django.server.processors import count_processors
 from litefs_django.server.queues import Capacity, Queue
 from litefs_django.server.routes import PROBE, View
 from litefs_django.server.ticket import Ticket
+from litefs_django.system.processes import count_processors
+from litefs_django.system.threads import Loop
 
 BURST = 30.0  # seconds for which a view may have a queue before it counts as overloaded
 PATIENCE = 2.0  # seconds that a request may wait for an overloaded view

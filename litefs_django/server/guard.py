@@ -15,8 +15,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.http import HttpRequest
 
-from litefs_django import conf, metrics
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django import metrics
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
@@ -63,8 +64,8 @@ class Guard:
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
-            if conf.is_enabled_in_settings():
-                self._settings = conf.get_settings()
+            if site_conf.is_enabled_in_settings():
+                self._settings = site_conf.get_settings()
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
         # Render the 503 in advance. In an overload, loading the templates would take many seconds.

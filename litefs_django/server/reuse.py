@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from litefs_django._litefs.system.threads import Loop
+from litefs_django.system.threads import Loop
 
 # Caddy sends both headers, so any other server closes the connection.
 _OFFER = ("CONNECTION", "litefs-reuse")

@@ -16,14 +16,14 @@ from typing import Any
 
 from django.template.defaultfilters import pluralize
 
-from litefs_django._litefs import overload
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.system.threads import Loop
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.writing.write_locks import longest_write
-from litefs_django.forwarding.slow_responses import Extension
+from litefs_django.forwarding.wire.slow_responses import Extension
+from litefs_django.ipc import overload
 from litefs_django.server.admission import Gate
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.tuning import Tuning
+from litefs_django.system.threads import Loop
 
 logger = logging.getLogger("litefs_django.server")
 

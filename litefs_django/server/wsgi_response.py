@@ -12,13 +12,13 @@ from wsgiref.util import FileWrapper
 
 from django.db import connections
 
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.forwarding.waiting import parking
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import is_event_stream
 from litefs_django.server.reuse import ReusableSocket
 from litefs_django.server.spool import BLOCK, Backlog
 from litefs_django.server.ticket import Ticket
+from litefs_django.system.threads import run_in_thread
 
 _PROMPT = 0.2  # seconds for the rest of a response, after which the visitor counts as slow
 

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from django.utils.http import http_date
 
-from litefs_django._litefs.system.threads import Loop
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.server.guard import Guard, Refusal, record_wait
@@ -23,6 +22,7 @@ from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
+from litefs_django.system.threads import Loop
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 # Seconds, after which gunicorn's own limit for a silent connection begins.

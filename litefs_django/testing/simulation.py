@@ -15,14 +15,15 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.db.backends.utils import CursorWrapper
 
-from litefs_django import conf, node
-from litefs_django._litefs import __version__
-from litefs_django._litefs.config.settings import Node
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.rules import Rule
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import Node
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.db.backends.sqlite3.sql_parser import explains_write
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
+from litefs_django.health.rules import Rule
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.version import __version__
 
 PRIMARY = NodeStatus(name="primary", role="primary", primary="primary", lag=0.0, version=__version__)
 REPLICA = NodeStatus(name="replica", role="replica", primary="primary", lag=0.0, version=__version__)
@@ -153,7 +154,7 @@ def running() -> Iterator[Simulation]:
     if _current is not None:
         yield _current
         return
-    if conf.is_enabled():
+    if site_conf.is_enabled():
         raise ImproperlyConfigured(
             'litefs_django.testing needs tests without LiteFS. Remove TEST["NAME"] in DATABASES.'
         )
@@ -210,7 +211,7 @@ def is_replicated(connection: Any) -> bool:
 
     Without this app's ENGINE, each SQLite database counts: litefs_deploy sets the ENGINE only on the machines.
     """
-    return bool(connection.alias in conf.databases() if conf.databases() else connection.vendor == "sqlite")
+    return bool(connection.alias in site_conf.databases() if site_conf.databases() else connection.vendor == "sqlite")
 
 
 def _is_write(connection: Any, sql: str, params: Any) -> bool:

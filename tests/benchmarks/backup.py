@@ -30,8 +30,8 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.backup.status_file import read
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup.status_file import read
+from litefs_django.backup.store import BackupStore, database_url
 from tests.benchmarks.sizes import fill
 from tests.support.cluster import Cluster
 from tests.support.connections import create_tables, open_connection

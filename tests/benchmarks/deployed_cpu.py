@@ -10,8 +10,8 @@ from tests.system.deploy.machines import Machines
 
 # A part of each kind's command line. The first match counts.
 _COMMANDS = {
-    "lease": "_litefs.election",
-    "supervisor": "_litefs.supervisor",
+    "lease": "cluster.election",
+    "supervisor": "litefs_django.supervisor",
     "launcher": "on_machine.server",
     "worker": "gunicorn",
     "Caddy": "caddy run",

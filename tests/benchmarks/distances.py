@@ -25,7 +25,7 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.diagnosis.results import RoleReason
+from litefs_django.health.status.results import RoleReason
 from tests.faults.actions import without_power, write_megabytes
 from tests.faults.rounds import RENEWAL_INTERVAL
 from tests.support.applications import web_server

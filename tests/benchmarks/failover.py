@@ -25,9 +25,9 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.system.node_file import name_digest
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.cluster.peers.control import ask
+from litefs_django.ipc.node_file import name_digest
+from litefs_django.system.threads import run_in_thread
 from tests.benchmarks.arrivals import Arrivals
 from tests.benchmarks.sides import OURS, running
 from tests.faults import actions

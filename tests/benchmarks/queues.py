@@ -26,8 +26,8 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
+from litefs_django.cluster.peers.control import ask
+from litefs_django.system.errors import SupervisorError
 from tests.benchmarks.redis_server import redis_problem, running_redis
 from tests.benchmarks.sides import new_cluster
 from tests.support.cluster import Cluster

@@ -13,7 +13,7 @@ from typing import Any
 
 import django
 
-from litefs_django._litefs.install import binary
+from litefs_django.litefs.install import binary
 from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.machine import SECRET, fuse_problem

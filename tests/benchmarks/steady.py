@@ -28,8 +28,8 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.start.launch import LEASE_CONFIG
+from litefs_django.cluster.peers.control import ask
+from litefs_django.supervisor.start.launch import LEASE_CONFIG
 from tests.benchmarks.crowd import prepare_client
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import Crowd

@@ -14,13 +14,13 @@ import pytest
 from django.db import IntegrityError, transaction
 from django.http import HttpRequest
 
-from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.system import file_lock, metric_locks
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.current_request import RequestState
+from litefs_django.ipc import unfinished_requests
 from litefs_django.monitoring import query_metrics  # noqa: F401  # its receiver and its wrapper are interrupted, too
+from litefs_django.system import file_lock, metric_locks
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.interrupts import Interrupter

@@ -15,10 +15,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from litefs_django._litefs.config.generate import LEASE_KEY
-from litefs_django._litefs.raft.raft_file import RaftFile
-from litefs_django._litefs.system import unix_socket
-from litefs_django._litefs.system.node_file import boottime_ns
+from litefs_django.cluster.raft.raft_file import RaftFile
+from litefs_django.conf.generate import LEASE_KEY
+from litefs_django.ipc.node_file import boottime_ns
+from litefs_django.system import unix_socket
 from tests.support.cluster import Cluster
 from tests.support.node import Node
 from tests.support.plain import write

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster

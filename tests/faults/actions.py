@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
-from litefs_django._litefs.system import supervised
-from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django.ipc import supervised
+from litefs_django.ipc.node_file import NodeFile
 from tests.support.cluster import Cluster
 from tests.support.disks import lose_unsynced, mount_again
 from tests.support.node import Node

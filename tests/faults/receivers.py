@@ -10,7 +10,7 @@ from django.db import connection
 from django.dispatch import Signal
 
 from litefs_django import signals
-from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django.health.status.results import NodeStatus
 
 NAMES = {each: name for name, each in vars(signals).items() if isinstance(each, Signal)}
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from litefs_django._litefs.install.build import find_go
-from litefs_django._litefs.system.node_file import boottime_ns
+from litefs_django.ipc.node_file import boottime_ns
+from litefs_django.litefs.install.build import find_go
 from tests.support.endpoint import NotConnected
 from tests.support.machine import built_once
 from tests.support.traffic import Traffic

@@ -12,8 +12,8 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.system.file_lock import commit_lock_path, find_holder, writer_lock_path
+from litefs_django.ipc import unfinished_requests
+from litefs_django.system.file_lock import commit_lock_path, find_holder, writer_lock_path
 from tests.faults.actions import firewall, on_input, open_transaction, without_power, write_megabytes
 from tests.faults.faults import RESTART, SLOW_AND_LOSSY, kill, pause
 from tests.faults.rounds import LEASE_TTL, Round, at_once, empty_disk

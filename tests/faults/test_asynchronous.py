@@ -8,7 +8,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from litefs_django._litefs.system.node_file import name_digest
+from litefs_django.ipc.node_file import name_digest
 from tests.faults.actions import open_transaction
 from tests.support.cluster import Cluster
 from tests.support.node import Node

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.cluster.peers.control import ask
+from litefs_django.ipc.node_file import NOT_WAITING
+from litefs_django.litefs.api import LiteFSClient
 from tests.faults.actions import open_transaction, write_megabytes
 from tests.faults.table import ALLOWANCE
 from tests.support.cluster import Cluster

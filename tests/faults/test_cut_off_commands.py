@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from litefs_django._litefs.system import supervised
+from litefs_django.ipc import supervised
 from tests.support.backups import add_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node

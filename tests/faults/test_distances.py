@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.peers.tunnel_socket import socket_path
-from litefs_django.forwarding.http_client import MAX_IDLE
+from litefs_django.cluster.peers.control import ask
+from litefs_django.cluster.peers.tunnel_socket import socket_path
+from litefs_django.forwarding.wire.http_client import MAX_IDLE
 from tests.faults.actions import firewall, on_input, without_power
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster

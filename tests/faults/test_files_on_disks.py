@@ -13,17 +13,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft.raft_file import NAME, PersistentState, RaftFile
-from litefs_django._litefs.supervisor.watches import activity
-from litefs_django._litefs.system import atomic_file
+from litefs_django.backup.store import BackupStore
+from litefs_django.cluster.raft.raft_file import NAME, PersistentState, RaftFile
+from litefs_django.supervisor.watches import activity
+from litefs_django.system import atomic_file
+from litefs_django.system.errors import LeaseError
 from tests.support.disks import disk_problem, disk_with_few_inodes, loop_disk
 from tests.support.machine import exhaust_disk, fill_disk, small_disk
 from tests.support.requirements import require
-from tests.unit._litefs.backup.simulation import Node
-from tests.unit._litefs.backup.transactions import restored
-from tests.unit._litefs.raft.test_raft_file import CHANGES
+from tests.unit.backup.simulation import Node
+from tests.unit.backup.transactions import restored
+from tests.unit.cluster.raft.test_raft_file import CHANGES
 
 
 @pytest.fixture(autouse=True)

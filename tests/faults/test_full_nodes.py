@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django.cluster.raft.raft_file import RaftFile
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.disks import disk_with_few_inodes

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
-from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY
+from litefs_django.cluster.raft.in_sync_tracker import InSyncFile
+from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.damage import DAMAGE, execute, files, healing, start_with_tables, wait_for_obstacle

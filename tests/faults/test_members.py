@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
-from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY, RaftFile
+from litefs_django.cluster.raft.rules.member_list import MemberList
 from tests.support.fixtures import MakeCluster
 from tests.support.traffic import Traffic
 

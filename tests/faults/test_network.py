@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from litefs_django._litefs.peers.applications import set_tcp_options
+from litefs_django.cluster.peers.applications import set_tcp_options
 from tests.faults.actions import firewall, on_input
 from tests.support.fixtures import MakeCluster
 from tests.support.network import Network, network_problem

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from django.db import OperationalError, transaction
 
-from litefs_django._litefs.replication import unreplicated
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.cluster.replication import unreplicated
+from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.databases.positions import parse_positions
-from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
-from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY
-from litefs_django._litefs.synchronous import spool
+from litefs_django.cluster.raft.in_sync_tracker import InSyncFile
+from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY
+from litefs_django.cluster.standby import spool
+from litefs_django.litefs.positions import parse_positions
 from tests.faults.actions import boot, cut_power, open_transaction
 from tests.faults.rounds import empty_disk
 from tests.support.cluster import Cluster

@@ -7,10 +7,10 @@ from contextlib import ExitStack, nullcontext
 
 import pytest
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.replication import unreplicated
-from litefs_django._litefs.replication.unreplicated_saver import OWN_START
-from litefs_django._litefs.system.file_lock import commit_lock_path
+from litefs_django.cluster.replication import unreplicated
+from litefs_django.cluster.replication.unreplicated_saver import OWN_START
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.file_lock import commit_lock_path
 from tests.support.cluster import Cluster
 from tests.support.commands import Running
 from tests.support.connections import run_python

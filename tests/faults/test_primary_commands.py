@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
+from litefs_django.system.file_lock import FileLock, commit_lock_path
 from tests.support.applications import IDLE, python
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import suspend

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.errors import OTHER_SUPERVISOR, UPGRADE_HINT
+from litefs_django.system.errors import OTHER_SUPERVISOR, UPGRADE_HINT
 from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from django.db import OperationalError
 
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.fixtures import MakeCluster

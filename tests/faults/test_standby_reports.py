@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.fixtures import MakeCluster
 from tests.support.health import findings
 from tests.support.node import Node

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
+from litefs_django.system.file_lock import FileLock, commit_lock_path
 from tests.support.applications import IGNORES_SIGTERM, READER, WRITERS, acknowledged, python
 from tests.support.fixtures import MakeCluster
 from tests.support.metrics import WITH_METRICS, samples

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.fixtures import MakeCluster
 
 LOOPS = {

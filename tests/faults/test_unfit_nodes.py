@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from litefs_django._litefs.errors import SupervisorError
+from litefs_django.system.errors import SupervisorError
 from tests.support.fixtures import MakeCluster
 from tests.support.health import problems, wait_until_healthy
 from tests.support.machine import free_ports

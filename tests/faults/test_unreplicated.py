@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.litestream_format import SECOND
-from litefs_django._litefs.backup.plan import plan
-from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.databases.transaction_files import LtxFiles, checksum, checksum_before
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.litestream_format import SECOND
+from litefs_django.backup.plan import plan
+from litefs_django.backup.records import read_mark
+from litefs_django.backup.store import BackupStore
+from litefs_django.health.status.collecting import cluster_status
+from litefs_django.litefs.transaction_files import LtxFiles, checksum, checksum_before
 from tests.support.backups import add_names, restored_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
 from tests.support.health import in_sync

@@ -9,9 +9,9 @@ from contextlib import suppress
 
 import pytest
 
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.mount_table import abort, is_mounted
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.system.errors import MountError
+from litefs_django.system.mount_table import abort, is_mounted
+from litefs_django.system.threads import run_in_thread
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 from tests.support.requirements import require
@@ -21,7 +21,7 @@ AS_OWNER = """
 mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections
 exec setpriv --bounding-set=-sys_admin --inh-caps=-sys_admin "$@"
 """
-ABORT = "import sys; from litefs_django._litefs.system.mount_table import abort; abort(sys.argv[1])"
+ABORT = "import sys; from litefs_django.system.mount_table import abort; abort(sys.argv[1])"
 
 
 @pytest.fixture

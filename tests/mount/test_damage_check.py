@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup import snapshot
-from litefs_django._litefs.databases import page_checksums
-from litefs_django._litefs.supervisor.watches import damaged_database
-from litefs_django._litefs.supervisor.watches.damaged_database import Verdict, check
+from litefs_django.backup import snapshot
+from litefs_django.litefs import page_checksums
+from litefs_django.supervisor.watches import damaged_database
+from litefs_django.supervisor.watches.damaged_database import Verdict, check
 from tests.support.cluster import Cluster
 from tests.support.damage import DAMAGE, TABLES, execute, flip
 from tests.support.machine import wait_until

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.errors import MountError
+from litefs_django.system.errors import MountError
 from tests.support.cluster import Cluster
 from tests.support.machine import aborting_mounts_every, leftover_processes, mount_points, suspend
 from tests.support.node import Node

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.mount_table import litefs_devices
+from litefs_django.system.errors import MountError
+from litefs_django.system.mount_table import litefs_devices
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import wait_until

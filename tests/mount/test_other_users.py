@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.config.directories import owner_problem
-from litefs_django._litefs.supervisor.processes.children import ProcessManager
-from litefs_django._litefs.supervisor.processes.on_primary import CommandRunner
-from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django.conf.directories import owner_problem
+from litefs_django.supervisor.processes.children import ProcessManager
+from litefs_django.supervisor.processes.on_primary import CommandRunner
+from litefs_django.system.atomic_file import AtomicFile
 from tests.support.machine import ROOT, wait_until
-from tests.unit._litefs.supervisor.conftest import logged
-from tests.unit._litefs.supervisor.test_supervisor import children, printed
+from tests.unit.supervisor.conftest import logged
+from tests.unit.supervisor.test_supervisor import children, printed
 
 __all__ = ["children", "logged", "printed"]  # fixtures
 
@@ -57,7 +57,7 @@ def test_directory_of_another_user() -> None:
     code = (
         "import os, sys\n"
         "from pathlib import Path\n"
-        "from litefs_django._litefs.config.directories import directory_problem\n"
+        "from litefs_django.conf.directories import directory_problem\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         "for path in sys.argv[1:]:\n"
         "    print(directory_problem(Path(path)))\n"
@@ -89,7 +89,7 @@ def test_file_of_another_user_is_rejected(tmp_path: Path) -> None:
 
 def test_user_without_a_name() -> None:
     code = (
-        "import os; from litefs_django._litefs.install.requirements import missing_requirements\n"
+        "import os; from litefs_django.litefs.install.requirements import missing_requirements\n"
         "os.setresuid(54321, 0, 0)\n"
         "print(*(r.missing for r in missing_requirements(False, False)), sep='\\n')\n"
     )
@@ -99,7 +99,7 @@ def test_user_without_a_name() -> None:
 
 def test_right_to_mount() -> None:
     code = (
-        "import ctypes; from litefs_django._litefs.install.requirements import missing_requirements\n"
+        "import ctypes; from litefs_django.litefs.install.requirements import missing_requirements\n"
         "before = missing_requirements(True, True)\n"
         "PR_CAPBSET_DROP, CAP_SYS_ADMIN = 24, 21\n"
         "ctypes.CDLL(None).prctl(PR_CAPBSET_DROP, CAP_SYS_ADMIN, 0, 0, 0)\n"

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from litefs_django._litefs.peers.certificates import issue
-from litefs_django._litefs.peers.identity import API
+from litefs_django.cluster.peers.certificates import issue
+from litefs_django.system.mutual_tls import API
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import SECRET

@@ -46,7 +46,7 @@ def unpack(release: str, directory: Path) -> Path:
         extract(archive, directory)
     _write_metadata(release, directory)
     if release == RELEASES[0] and not hasattr(os, "memfd_create"):
-        calls = _ROOT / "litefs_django/_litefs/system/system_calls.py"
+        calls = _ROOT / "litefs_django/system/system_calls.py"
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(str(calls)))
     return directory
 

@@ -19,7 +19,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from tests.released import RELEASES, frozen, unpack
-from tests.unit._litefs.backup.transactions import PAGE_SIZE, Transactions, in_rollback_mode, split
+from tests.unit.backup.transactions import PAGE_SIZE, Transactions, in_rollback_mode, split
 
 PATH = frozen.DIRECTORY / "format2-backups.tar.xz"
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from litefs_django._litefs.backup.status_file import BackupStatus, read
-from litefs_django._litefs.backup.store import BackupStore
+from litefs_django.backup.status_file import BackupStatus, read
+from litefs_django.backup.store import BackupStore
 from tests.support.damage import execute
 from tests.support.health import findings
 from tests.support.node import DATABASE, Node
 from tests.support.plain import names_in
-from tests.unit._litefs.backup.transactions import restored
+from tests.unit.backup.transactions import restored
 
 
 def backup_status(node: Node, database: str = DATABASE) -> BackupStatus:

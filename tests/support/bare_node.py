@@ -10,9 +10,9 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.config.generate import render
-from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
+from litefs_django.conf.generate import render
+from litefs_django.litefs.api import LiteFSClient, NodeInfo
+from litefs_django.system.errors import LiteFSApiError
 from tests.support.machine import SESSION_VARIABLE, litefs
 from tests.support.node import Node
 

@@ -12,8 +12,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, TypeVar
 
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django.cluster.peers.control import ask
+from litefs_django.litefs.api import LiteFSClient
 from tests.support import machine
 from tests.support.bare_node import BareNode
 from tests.support.clock import Clocks

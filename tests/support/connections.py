@@ -10,8 +10,8 @@ from typing import Any, Self, cast
 from django.db import connections
 from django.db.utils import ConnectionHandler
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from tests.support.machine import ROOT
 from tests.support.node import DATABASE, Node
@@ -29,7 +29,7 @@ def open_connection(node: Node, name: str = DATABASE, *, alias: str | None = Non
             return node.settings
 
     alias = alias or node.name
-    configured = {alias: {"ENGINE": conf.ENGINE, "NAME": name, "OPTIONS": options}, "default": {}}
+    configured = {alias: {"ENGINE": site_conf.ENGINE, "NAME": name, "OPTIONS": options}, "default": {}}
     connections[alias] = NodeConnection(ConnectionHandler(configured).settings[alias], alias)
     return cast(DatabaseWrapper, connections[alias])
 

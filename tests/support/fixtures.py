@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from litefs_django._litefs.replication import unreplicated
+from litefs_django.cluster.replication import unreplicated
 from tests.support.clock import clock_problem
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.machine import wait_until
 from tests.support.node import Node
 

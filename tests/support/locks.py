@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from tests.support.machine import wait_until
 
 

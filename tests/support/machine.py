@@ -20,9 +20,9 @@ from typing import Self, TypeVar
 
 import psutil
 
-from litefs_django._litefs.errors import BinaryError
-from litefs_django._litefs.install import binary, build
-from litefs_django._litefs.system.mount_table import abort, is_mounted
+from litefs_django.litefs.install import binary, build
+from litefs_django.system.errors import BinaryError
+from litefs_django.system.mount_table import abort, is_mounted
 
 T = TypeVar("T")
 

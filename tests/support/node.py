@@ -17,16 +17,16 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.synchronous import received_file
-from litefs_django._litefs.system.node_file import _DEADLINE, NodeFile, is_litefs_up
+from litefs_django.cluster.peers.control import ask
+from litefs_django.cluster.standby import received_file
+from litefs_django.conf.parse import parse_settings
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.ipc import shared_mounts
+from litefs_django.ipc.node_file import _DEADLINE, NodeFile, is_litefs_up
+from litefs_django.litefs.api import LiteFSClient
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.litefs.positions import Position
+from litefs_django.system.errors import LiteFSError, MountError
 from tests.support.applications import IDLE, python, web_server
 from tests.support.endpoint import Endpoint
 from tests.support.machine import ROOT, mount_points, unmount

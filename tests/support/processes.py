@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from litefs_django._litefs.errors import MountError
+from litefs_django.system.errors import MountError
 from tests.support.machine import suspend, wait_until
 
 T = TypeVar("T")
@@ -22,8 +22,8 @@ T = TypeVar("T")
 # The format of litefs_run's log (supervisor/processes/output.py). The rest of a line is its source and its text.
 LOGGED = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}[+-]\d\d:\d\d [A-Z]+ \S+ (?=[\w-]+ \| )")
 _MODULES = {
-    "litefs_django._litefs.election": "lease",
-    "litefs_django._litefs.backup": "backup",
+    "litefs_django.cluster.election": "lease",
+    "litefs_django.backup": "backup",
     "litefs_django.directories": "directories",
 }
 

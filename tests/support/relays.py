@@ -15,8 +15,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from litefs_django._litefs.peers.certificates import issue
-from litefs_django._litefs.replication.relay import Relay
+from litefs_django.cluster.peers.certificates import issue
+from litefs_django.cluster.replication.relay import Relay
 from tests.support.machine import ROOT, SECRET, free_ports
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

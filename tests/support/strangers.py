@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from litefs_django._litefs.peers.identity import PROTOCOLS
+from litefs_django.system.mutual_tls import PROTOCOLS
 from tests.support.machine import ROOT
 
 # Connections that each thread keeps open, and seconds between two new ones.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from contextlib import closing
 
-from litefs_django._litefs.supervisor.commit_locks import CommitLocks
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
-from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
+from litefs_django.ipc.node_file import HEARTBEAT, NodeFileWriter
+from litefs_django.supervisor.commit_locks import CommitLocks
+from litefs_django.system.file_lock import FileLock, commit_lock_path
 from tests.support.machine import wait_until
 from tests.support.node import DATABASE, Node
 

@@ -24,7 +24,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from litefs_django._litefs.system.priority import add_niceness
+from litefs_django.system.processes import add_niceness
 
 CLONE_NEWNET = 0x40000000
 NETWORK = "10.77.0"

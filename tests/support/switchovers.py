@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from litefs_django._litefs.system.file_lock import commit_lock_path
+from litefs_django.system.file_lock import commit_lock_path
 from tests.support.cluster import Cluster
 from tests.support.locks import held
 from tests.support.node import DATABASE

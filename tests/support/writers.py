@@ -114,7 +114,7 @@ def _main(log: str, pause: float, nodes: list[dict[str, Any]]) -> None:
     import django
 
     django.setup()
-    from litefs_django._litefs.config.parse import parse_settings
+    from litefs_django.conf.parse import parse_settings
     from tests.support.connections import open_connection
 
     for node in nodes:

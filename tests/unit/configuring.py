@@ -10,9 +10,10 @@ from django.core.cache import caches  # noqa: F401  # W004 needs a loaded module
 from django.core.checks import CheckMessage
 from django.core.checks.registry import registry
 
-from litefs_django import checks, conf
+from litefs_django import checks
+from litefs_django.conf import site_conf
 
-OURS = {"ENGINE": conf.ENGINE, "NAME": "db.sqlite3"}
+OURS = {"ENGINE": site_conf.ENGINE, "NAME": "db.sqlite3"}
 # The alias, and a backend that extends ours.
 OTHER_ENGINES = ["litefs_django.db.backends.litefs", "tests.support.project.extended_backend"]
 ONE_NODE = {"NODE": "a", "NODES": {"a": {"ADDRESS": "10.0.0.1"}}}

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from litefs_django import conf, jobs
 from litefs_django.checks import threads
+from litefs_django.conf import site_conf
+from litefs_django.jobs import threads as jobs
 from tests.unit.simulated_time import JumpingLoop
 
 
@@ -35,7 +36,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 @pytest.fixture(autouse=True)
 def _read_settings_again() -> None:
     """An earlier test, or a thread that it has started, may have left its own settings in the cache."""
-    conf.read.cache_clear()
+    site_conf.read.cache_clear()
 
 
 @pytest.fixture(autouse=True)

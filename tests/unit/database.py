@@ -8,7 +8,7 @@ import pytest
 from django.test.utils import setup_databases, teardown_databases
 from pytest_django import DjangoDbBlocker
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 
 
 @pytest.fixture(scope="module")
@@ -16,7 +16,7 @@ def django_db_setup(django_test_environment: None, django_db_blocker: DjangoDbBl
     """Create the test database for these modules only. Others need the NAME of settings.py."""
     with django_db_blocker.unblock():
         names = setup_databases(verbosity=0, interactive=False)
-        conf.read.cache_clear()
+        site_conf.read.cache_clear()
         yield
         teardown_databases(names, verbosity=0)
-        conf.read.cache_clear()
+        site_conf.read.cache_clear()

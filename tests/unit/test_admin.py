@@ -15,12 +15,13 @@ from django.core.management import call_command
 from django.test import Client
 from django.utils import timezone
 
-from litefs_django import conf, node
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus, Event
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.backup import BackupReport
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.health.backup import BackupReport
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.health.status.cluster_results import ClusterStatus, Event
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.litefs.positions import Position
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]
@@ -50,13 +51,13 @@ def promoted(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     litefs = {**settings.LITEFS, "LEADER_ELECTION": "raft"}
     del litefs["PRIMARY"]
     monkeypatch.setattr(settings, "LITEFS", litefs)
-    conf.read.cache_clear()
+    site_conf.read.cache_clear()
     monkeypatch.setattr(node, "cluster_status", lambda: HEALTHY)
-    monkeypatch.setattr(node, "primary", lambda: conf.get_settings().cluster.get("node1"))
+    monkeypatch.setattr(node, "primary", lambda: site_conf.get_settings().cluster.get("node1"))
     monkeypatch.setattr(node, "promote", lambda name, **options: names.append(name))
     yield names
     monkeypatch.undo()
-    conf.read.cache_clear()
+    site_conf.read.cache_clear()
 
 
 def log_in(*permissions: str, enforce_csrf_checks: bool = False) -> Client:

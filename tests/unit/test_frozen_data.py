@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 import pytest
 
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.discovery import find_added
-from litefs_django._litefs.backup.node_record import NodeRecord
-from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.store import BackupStore, database_url
-from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
-from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
-from litefs_django._litefs.synchronous.spool import Spool
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.discovery import find_added
+from litefs_django.backup.node_record import NodeRecord
+from litefs_django.backup.overview import overview
+from litefs_django.backup.store import BackupStore, database_url
+from litefs_django.cluster.raft.in_sync_tracker import InSyncFile
+from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY, RaftFile
+from litefs_django.cluster.standby.spool import Spool
 from litefs_django.directories.database import NAME as DIRECTORIES
 from tests.released import format2_backups, frozen
 from tests.released.frozen import Archive, Facts
@@ -26,7 +26,7 @@ from tests.support.damage import execute
 from tests.support.node import DATABASE, Node
 from tests.support.plain import select
 from tests.support.stored_data import data_of, stored_data
-from tests.unit._litefs.backup.transactions import restored
+from tests.unit.backup.transactions import restored
 
 # Copies the files of the shared directory to MEDIA_ROOT, which stands for its mount.
 COPY_SHARED_FILES = """

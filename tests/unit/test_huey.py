@@ -17,11 +17,11 @@ from huey.consumer import WorkerRecycle
 from huey.exceptions import ConfigurationError, TaskException, TaskLockedException
 
 from litefs_django import huey as module
-from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.unfinished_requests import Kind
-from litefs_django._litefs.unfinished_tasks import Drain, counted_as
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.huey import DatabaseHuey
+from litefs_django.ipc import unfinished_requests
+from litefs_django.ipc.unfinished_requests import Kind
+from litefs_django.ipc.unfinished_tasks import Drain, counted_as
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]

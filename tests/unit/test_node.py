@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django import is_primary, primary
-from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter, boottime_ns
+from litefs_django.ipc.node_file import NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from tests.support.machine import SECRET
 
 

@@ -14,14 +14,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connections
 
-from litefs_django import NodeStatus, conf
-from litefs_django._litefs.config import own_litefs
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.databases.mount import UNNAMED
-from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django import NodeStatus
+from litefs_django.conf import own_litefs, site_conf
+from litefs_django.conf.parse import parse_settings
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.database_file import locate_database
 from litefs_django.db.backends.sqlite3.opening import opening_parameters
+from litefs_django.ipc.node_file import NodeFile
+from litefs_django.litefs.mount import UNNAMED
 from litefs_django.monitoring import signal_sender
 from tests.support.machine import free_ports
 
@@ -36,7 +36,7 @@ def own(tmp_path: Path) -> LiteFSSettings:
 def mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path.resolve() / "litefs"
     path.mkdir()
-    monkeypatch.setattr(conf, "is_mounted", path.__eq__)
+    monkeypatch.setattr(site_conf, "is_mounted", path.__eq__)
     return path
 
 
@@ -52,8 +52,8 @@ def test_an_earlier_start_suppresses_no_signal(own: LiteFSSettings, tmp_path: Pa
 
 @pytest.mark.parametrize("command", ["litefs_alerts --test", "litefs_members", "litefs_config"])
 def test_commands_for_litefs_run(own: LiteFSSettings, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
-    monkeypatch.setattr(conf, "is_enabled", lambda: True)
-    monkeypatch.setattr(conf, "read", Mock(return_value=own))
+    monkeypatch.setattr(site_conf, "is_enabled", lambda: True)
+    monkeypatch.setattr(site_conf, "read", Mock(return_value=own))
     with pytest.raises(CommandError, match="that you start yourself"):
         call_command(*command.split())
 
@@ -79,13 +79,13 @@ def test_a_link_to_the_mount(mount: Path, tmp_path: Path, settings: Any, monkeyp
     link.symlink_to(mount / "db")
     with monkeypatch.context() as patch:
         patch.setitem(settings.DATABASES, "default", {"ENGINE": "django.db.backends.sqlite3", "NAME": link})
-        assert conf.unguarded_files() == {"default": mount / "db"}
+        assert site_conf.unguarded_files() == {"default": mount / "db"}
 
 
 def test_disabled_on_a_node(mount: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.LITEFS = {"ENABLED": False, "MOUNT_PATH": mount}
-    monkeypatch.setattr(conf, "is_test_run", lambda: False)
-    monkeypatch.setattr(conf, "databases", lambda: {"default": {"ENGINE": conf.ENGINE, "NAME": mount / "db"}})
+    monkeypatch.setattr(site_conf, "is_test_run", lambda: False)
+    monkeypatch.setattr(site_conf, "databases", lambda: {"default": {"ENGINE": site_conf.ENGINE, "NAME": mount / "db"}})
     assert "litefs_django.W025" in [each.id for each in run_checks(tags=["litefs_settings"])]
     with pytest.raises(SystemExit):
         call_command("litefs_check")
@@ -102,7 +102,7 @@ def test_a_disabled_process_opens_no_file_in_place_of_the_mounts(
     settings.LITEFS = {"ENABLED": False, "NODE": None, "MOUNT_PATH": mount}
     settings.BASE_DIR = tmp_path
     settings.SILENCED_SYSTEM_CHECKS = []
-    monkeypatch.setattr(conf, "is_test_run", lambda: False)
+    monkeypatch.setattr(site_conf, "is_test_run", lambda: False)
     (tmp_path / "link").symlink_to(mount / "db")
     database = connections["default"].copy()
     database.settings_dict["NAME"] = name.format(mount=mount, project=tmp_path)

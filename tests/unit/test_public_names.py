@@ -63,7 +63,7 @@ def test_unknown_name() -> None:
 def test_package_imports_no_other_module() -> None:
     """The supervisor imports the package and must not load Django."""
     modules = modules_after("import litefs_django; seen = set(sys.modules)")
-    assert modules - {"__future__"} == {"litefs_django", "litefs_django._litefs"}
+    assert modules - {"__future__"} == {"litefs_django", "litefs_django.version"}
 
 
 def test_names_are_imported_lazily() -> None:
@@ -95,7 +95,7 @@ seen = set(sys.modules)"""
 
 
 def test_the_app_imports_no_optional_part() -> None:
-    parts = ("deploy", "_litefs.backup", "directories", "server", "files", "_litefs.alerts", "testing", "huey", "cache")
+    parts = ("deploy", "backup", "directories", "server", "files", "alerts.dispatcher", "testing", "huey", "cache")
     modules = modules_after(_ONLY_THE_APP)
     assert {"litefs_django.forwarding.flow", "litefs_django.db.backends.sqlite3.base"} <= modules
     assert modules.isdisjoint(f"litefs_django.{part}" for part in parts)

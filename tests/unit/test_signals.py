@@ -12,10 +12,10 @@ import pytest
 from django.dispatch import Signal
 
 from litefs_django import node, signals
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.rules import Problem
-from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.rules import Problem
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.ipc.node_file import NodeFileWriter
 from litefs_django.monitoring import signal_sender
 from litefs_django.monitoring.signal_sender import LastSignals, node_problems, send_changes
 

@@ -19,7 +19,8 @@ from django.dispatch import Signal
 from django.test import AsyncClient, Client
 
 import litefs_django
-from litefs_django import CommitOutcomeUnknown, NotPrimaryError, conf, signals
+from litefs_django import CommitOutcomeUnknown, NotPrimaryError, signals
+from litefs_django.conf import site_conf
 from litefs_django.testing import as_replica, send_signal, unknown_commit
 from tests.support.machine import ROOT
 from tests.support.markdown import code_blocks
@@ -103,7 +104,7 @@ def test_requests(
     database: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_async: bool, has_engine: bool
 ) -> None:
     if not has_engine:  # as in the settings of a site that litefs_deploy deploys
-        monkeypatch.setattr(conf, "databases", dict)
+        monkeypatch.setattr(site_conf, "databases", dict)
     for case, expected in helper_views.EXPECTED.items():
         method, path = case.split()
         if database == "db" and ("thread" in path or "in-atomic" in path):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.errors import Refusals
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
@@ -13,6 +12,7 @@ from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.project.loading import Loader
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.first_data import LocalData
+from litefs_django.system.paths import exists
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
-from litefs_django._litefs.system.json_records import from_json
-from litefs_django.db.moments import format_moment, parse_moment
+from litefs_django.data.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common.kept_copy import NO_BACKUP, is_copy_name
@@ -26,6 +25,7 @@ from litefs_django.deploy.rollout import holding, rollback, switching, trying, u
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, read_stored
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
+from litefs_django.system.json_records import from_json
 
 _NO_WAIT = "Writes: continue during the switch."
 

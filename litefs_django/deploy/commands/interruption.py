@@ -7,11 +7,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.health.rules import Rule
+from litefs_django.system.threads import run_in_thread
 
 _TIMEOUT = 20.0  # seconds
 _STATUS = "To check again, run: manage.py litefs_deploy status"

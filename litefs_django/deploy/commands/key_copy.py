@@ -8,12 +8,12 @@ import shutil
 import stat
 from pathlib import Path
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.commands.clearance import CheckedRelease
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.environment_file import check_not_committed, readable_variables
 from litefs_django.deploy.packing.git import is_ignored
+from litefs_django.system.paths import exists
 
 _COMMENT = "# litefs_deploy has generated this key for {}. Sessions, signed links and encrypted data need it."
 

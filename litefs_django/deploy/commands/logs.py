@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from django.core.management.base import CommandError
 
-from litefs_django.db.moments import format_exactly, format_moment, parse_moment
+from litefs_django.data.moments import format_exactly, format_moment, parse_moment
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster

@@ -8,9 +8,6 @@ from contextlib import ExitStack
 
 from django.utils import timezone
 
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.systemd import parse_next_run
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands.choosing_versions import choose_versions
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
@@ -30,6 +27,9 @@ from litefs_django.deploy.packing.requirements import Requirements, find_require
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.release_review import ReleaseReview
+from litefs_django.system.paths import exists
+from litefs_django.system.systemd import parse_next_run
+from litefs_django.system.threads import run_in_thread
 
 
 def run_prechecks(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings

@@ -6,7 +6,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.undo import describe_undo
 from litefs_django.deploy.common.kept_copy import is_copy_name
@@ -25,6 +24,7 @@ from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.rollback import WayBack
 from litefs_django.deploy.rollout.switching import Switch
+from litefs_django.system.json_records import from_json
 
 
 @dataclass(frozen=True, kw_only=True)

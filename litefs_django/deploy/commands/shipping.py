@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from litefs_django._litefs.config.validators import redacted
+from litefs_django.conf.validators import redacted
 from litefs_django.deploy.commands import dry_run, key_copy, replacing
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment

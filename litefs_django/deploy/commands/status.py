@@ -11,8 +11,6 @@ from functools import partial
 
 from django.template.defaultfilters import filesizeformat
 
-from litefs_django._litefs.health.backup import formatted_duration
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import health
@@ -27,6 +25,8 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.installing import read_stored
 from litefs_django.deploy.rollout.switching import needing_restart
 from litefs_django.deploy.rollout.upgrading import too_old
+from litefs_django.health.backup import formatted_duration
+from litefs_django.system.threads import run_in_thread
 
 _SHORT_WAIT = 1.25  # seconds, at least, for a machine that the other machines cannot reach either
 _SERVER_STATES = {

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, copy_name, is_copy_name
@@ -15,6 +14,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.kept_copies import find_copies
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.system.json_records import from_json
 
 _BACKUP_TIMEOUT = 30  # seconds
 _KEPT = layout.STATE / "litefs/replaced"

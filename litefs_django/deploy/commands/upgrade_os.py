@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import dns_status
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.rollout.starting import await_servers
+from litefs_django.system.waiting import wait_for
 
 _BOOT_TIMEOUT = 600.0  # seconds
 

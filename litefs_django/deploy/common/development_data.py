@@ -11,16 +11,16 @@ from typing import Any
 from django.conf import settings
 from django.core.files.storage import storages
 
-from litefs_django import conf
 from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.conf import site_conf
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.errors import DeployError
-from litefs_django.media_root import is_on_disk
 
 
 def local_databases() -> dict[str, Path]:
     """Return the SQLite files of the settings with which this command runs, by alias."""
     files = {alias: Path(database["NAME"]).absolute() for alias, database in other_sqlite_files().items()}
-    return files | {alias: conf.plain_file_path(name) for alias, name in conf.database_files().items()}
+    return files | {alias: site_conf.plain_file_path(name) for alias, name in site_conf.database_files().items()}
 
 
 def local_uploads() -> Path | None:

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.system.json_records import from_json
 
 DEPLOY = "deploy"  # the command without a subcommand; users never type this word
 

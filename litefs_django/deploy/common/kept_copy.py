@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django.system.json_records import from_json
 
 MANIFEST = ".manifest.json"  # no database's name begins with a dot
 

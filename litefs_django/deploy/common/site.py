@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from litefs_django.deploy.common.configuration import DeploySettings
-from litefs_django.deploy.common.schedule import in_zone
+
+# Each hour of each day. With a zone, systemd would skip the hour that is repeated in autumn.
+_ALL_DAY = re.compile(r"minutely|hourly|(\*-\*-\* +)?\*:\S+", re.IGNORECASE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,3 +49,25 @@ class Site(SiteSettings):
     def schedule(self) -> dict[str, str]:
         """The time of each scheduled command, with `time_zone` if it needs one."""
         return {command: in_zone(when, self.time_zone) for command, when in self.deploy.schedule.items()}
+
+
+def _lacks_zone(when: str) -> bool:
+    """Return True if the time depends on the zone of the machine."""
+    when = when.strip()
+    _, _, last_word = when.rpartition(" ")
+    return not _is_zone(last_word) and not _ALL_DAY.fullmatch(when)
+
+
+def _is_zone(word: str) -> bool:
+    if word.upper() == "UTC":
+        return True
+    try:
+        ZoneInfo(word)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return False
+    return True
+
+
+def in_zone(when: str, zone: str) -> str:
+    """Add the zone, if there is one, to a time that needs it."""
+    return f"{when.strip()} {zone}" if zone and _lacks_zone(when) else when

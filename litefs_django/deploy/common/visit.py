@@ -15,8 +15,8 @@ from string import punctuation
 from typing import Literal
 from urllib.parse import quote, urldefrag, urljoin, urlsplit
 
-from litefs_django._litefs import overload
 from litefs_django.deploy.layout import LOOP_STATUS
+from litefs_django.ipc import overload
 
 PROXY_FIX = (
     "A proxy in front of the machines must connect to their port 443 (at Cloudflare: the SSL mode Full (strict)). "

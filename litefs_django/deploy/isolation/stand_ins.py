@@ -21,9 +21,9 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from litefs_django._litefs.system import authorizers
 from litefs_django.deploy.isolation import callers, real_paths
 from litefs_django.deploy.isolation.rules import Isolation
+from litefs_django.system import authorizers
 
 MAX_SIZE = 100 << 20  # bytes of a file that is copied; the local nodes copy each SQLite file
 _SUPPORTS = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids)
@@ -220,7 +220,7 @@ class StandIns:
     def _authorize(self, action: int, name: str | None, *details: str | None) -> int:
         """Refuse ATTACH and VACUUM INTO of an outside file. SQLite passes no `name` for a parameter."""
         # That module's `attach` passes its file as a parameter, and only reads it.
-        if action != sqlite3.SQLITE_ATTACH or callers.is_called_by("litefs_django.management.copying"):
+        if action != sqlite3.SQLITE_ATTACH or callers.is_called_by("litefs_django.data.copying"):
             return sqlite3.SQLITE_OK
         if name is not None:
             real = real_paths.of_database(name)

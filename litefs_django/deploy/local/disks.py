@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.isolation.project_copy import copy_project
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC, below_static
+from litefs_django.system.paths import exists
 
 NO_PATH = re.compile("URL|COOKIE|SCRIPT_NAME|PREFIX", re.IGNORECASE)  # settings whose "/media/" is not a directory
 _LINKED_LEVELS = 2  # above the project, where sites look for an .env or a front end

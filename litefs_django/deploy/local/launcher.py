@@ -13,18 +13,11 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.install import build, requirements
-from litefs_django._litefs.install.extras import pip_command
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.system.waiting import wait_for
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.deploy.common.development_data import local_databases
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.node_description import database_name
 from litefs_django.deploy.local.node_setup import IMPORTED, asgi_application, create_nodes
@@ -36,6 +29,12 @@ from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_sign
 from litefs_django.deploy.local.workspace import NAMES, Workspace
 from litefs_django.deploy.review.checkout import CheckoutReview, review_checkout
 from litefs_django.deploy.review.engines import as_replaced_engine, replaced_engines
+from litefs_django.litefs.install import build, requirements
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.system.errors import LiteFSError, MountError
+from litefs_django.system.extras import pip_command
+from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 
 _FIRST_PORT = 8001
 _IMPORT_ATTEMPTS = 3  # on a busy computer, the primary can change during an import
@@ -81,7 +80,7 @@ def _check_requirements(console: Console) -> None:
             f'DATABASES["default"] in {settings.SETTINGS_MODULE} is no SQLite file, and LiteFS replicates only '
             "those. Choose other settings with --settings."
         )
-    if conf.is_enabled():
+    if site_conf.is_enabled():
         raise DeployError(
             f"{settings.SETTINGS_MODULE} turns LiteFS on with the setting LITEFS, as on a node. "
             'Choose the settings for development with --settings, or set LITEFS["ENABLED"] to False.'
@@ -155,7 +154,7 @@ def _prepare(site: LocalSite, node: Node, console: Console) -> None:
 
 
 def _print_findings(reviewing: Future[CheckoutReview], console: Console) -> None:
-    if text := findings.summarize(reviewing.result()):
+    if text := summarize(reviewing.result()):
         console.note(text)
 
 
@@ -199,3 +198,11 @@ def _require_mounts(members: dict[str, Node]) -> dict[str, Path]:
 def _as_timeout(members: dict[str, Node], problem: str) -> NodeError:
     lines = "".join(node.last_lines() for node in members.values())
     return NodeError(f"{lines}The nodes {problem} within {START_TIMEOUT:.0f} s.")
+
+
+def summarize(review: CheckoutReview) -> str:
+    """Return a paragraph with the errors and the warnings that a deploy would report, or ""."""
+    errors = [*review.refusals, *(finding for finding in review.findings if finding.is_error)]
+    warnings = [finding for finding in review.findings if not finding.is_error]
+    lines = [*(f"Error: {error}" for error in errors), *(f"Warning: {warning}" for warning in warnings)]
+    return "\n".join(["\nA deploy of this site would report:", *lines, *review.notes] if lines else review.notes)

@@ -14,11 +14,11 @@ from typing import Any
 
 from django.conf import global_settings, settings
 
-from litefs_django import conf
-from litefs_django._litefs.config.directories import has_only_data, is_general
-from litefs_django._litefs.config.plain_values import as_plain
-from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.storages import disk_storages
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import has_only_data, is_general
+from litefs_django.conf.media_root import SHARES_MEDIA_ROOT, is_on_disk
+from litefs_django.conf.plain_values import as_plain
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_uploads, unused_media_root
@@ -35,7 +35,7 @@ from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 from litefs_django.deploy.review.first_fix import describe, first_fix
-from litefs_django.media_root import SHARES_MEDIA_ROOT, is_on_disk
+from litefs_django.system.paths import exists
 
 _USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SCHEDULE", "SHARED_DIRECTORIES", "WORKERS")
 
@@ -132,7 +132,7 @@ class LocalSite:
         return {
             alias: database["ENGINE"]
             for alias, database in (*settings.DATABASES.items(), *self.deployed.get("DATABASES", {}).items())
-            if conf.uses_litefs(database) and database["ENGINE"] != conf.ENGINE
+            if site_conf.uses_litefs(database) and database["ENGINE"] != site_conf.ENGINE
         }
 
     @property

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
 from litefs_django.deploy.local.stop_signals import handling_signals
 from litefs_django.deploy.local.workspace import Address, Workspace
 from litefs_django.deploy.review.queue_checks import WORKER_COMMANDS
+from litefs_django.system.waiting import wait_for
 
 _STOP_TIMEOUT = 3.0  # seconds
 

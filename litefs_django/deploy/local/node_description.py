@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django.system.json_records import from_json
 
 _VARIABLE = "LITEFS_LOCAL"
 

@@ -20,14 +20,14 @@ from glob import glob
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.system.exit_codes import exit_reason
-from litefs_django._litefs.system.mount_table import is_mounted, mounts_in, unmount_command
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.local.node_description import database_name
+from litefs_django.ipc import shared_mounts
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.system.errors import LiteFSError, MountError
+from litefs_django.system.mount_table import is_mounted, mounts_in, unmount_command
+from litefs_django.system.processes import exit_reason
+from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 
 START_TIMEOUT = 120.0  # seconds
 _STOP_TIMEOUT = 30.0

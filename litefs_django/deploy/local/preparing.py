@@ -12,14 +12,14 @@ from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
-from litefs_django import conf
 from litefs_django.checks.storages import disk_storages
+from litefs_django.conf import site_conf
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.read_only import place_for_lines
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
-from litefs_django.media_root import is_on_disk
 
 NOT_UPLOADS = "not_uploads.json"  # exists if the uploads are imported; lists what stays in their directory
 
@@ -30,7 +30,7 @@ def prepare(uploads: str | None) -> None:
         raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
     offline = Path(os.environ["LITEFS_OFFLINE_PATH"])
     call_command("litefs_migrate", verbosity=0)
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         call_command("createcachetable", database=alias, verbosity=0)
     if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
         try:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from litefs_django._litefs.system.exit_codes import exit_reason
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local import nodes
 from litefs_django.deploy.local.local_site import LocalSite
@@ -18,8 +17,9 @@ from litefs_django.deploy.local.stop_signals import delayed_signals, ignore_sign
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
 from litefs_django.deploy.on_machine.site_files.unshared import Unshared, find_unshared_static
 from litefs_django.deploy.read_only import place_for_lines
+from litefs_django.system.processes import exit_reason
 
-# The format of _litefs/supervisor/processes/output.py. The site's server prints its lines as they are.
+# The format of supervisor/processes/output.py. The site's server prints its lines as they are.
 _SUPERVISED = re.compile(r"\S+ \S+ (?P<level>[A-Z]+) web\d (?P<process>[\w-]+) \| (?P<text>.*)", re.DOTALL)
 _WORKER_EXIT = re.compile(r"primary-(\d+ exited: .*)")  # on_primary.py, beside it, names the workers and logs this
 _MIN_PAUSE = 1.0  # seconds between two searches for written files

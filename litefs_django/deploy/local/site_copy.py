@@ -15,6 +15,7 @@ from django.db import connections
 from django.utils.module_loading import import_string
 
 from litefs_django.checks.storages import file_fields
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.common.development_data import copy_database, local_databases
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.isolation import kernel, services
@@ -24,7 +25,6 @@ from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.node_description import database_name
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
-from litefs_django.media_root import is_on_disk
 
 _SERVICE_URL = re.compile(r"(redis|valkey|sentinel|(py)?amqp|sqs|kafka|nats|mqtt|mongodb|postgres|mysql)[\w+]*://")
 _SERVICE_SETTING = re.compile(r"(RQ_QUEUES|DRAMATIQ_BROKER|ELASTICSEARCH_DSL|\w*REDIS_HOST|\w*SENTRY_DSN)")

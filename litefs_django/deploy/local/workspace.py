@@ -18,11 +18,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django._litefs.system.atomic_file import write_atomically
-from litefs_django._litefs.system.json_records import from_json, to_json
-from litefs_django._litefs.system.paths import exists, private_directory
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.local.nodes import NodeError, find_primary, unmount_all
+from litefs_django.system.atomic_file import write_atomically
+from litefs_django.system.json_records import from_json, to_json
+from litefs_django.system.paths import exists, private_directory
+from litefs_django.system.waiting import wait_for
 
 NAMES = ("web1", "web2", "web3")
 _COMMAND_TIMEOUT = 5.0  # seconds for the commands of other terminals to end

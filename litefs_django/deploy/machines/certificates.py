@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.system.waiting import wait_for
 
 _CHALLENGE_TIME = 20.0  # seconds
 _RETRY_TIME = 160.0  # Caddy repeats a failed order after a minute

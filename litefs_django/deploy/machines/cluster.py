@@ -14,11 +14,6 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
 
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.health.causes import join_by_cause
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
 from litefs_django.deploy.console import Console
@@ -26,6 +21,10 @@ from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING
 from litefs_django.deploy.machines.facts import Retired
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.health.rules import Problem, Rule, join_by_cause
+from litefs_django.litefs.positions import Position
+from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The part of the JSON of litefs_status that a deploy reads. _litefs/diagnosis/status_json.py writes it.
+"""The part of the JSON of litefs_status that a deploy reads. health/status/json_format.py writes it.
 
 The deployed release answers, which may have any machine format. So each field has a default.
 """
@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from litefs_django._litefs.databases.free_pages import Space
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.litefs.free_pages import Space
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,15 +7,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from litefs_django._litefs.health.causes import SYMPTOMS, join_by_cause
-from litefs_django._litefs.health.deploy_commands import how_to_replace
-from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.preflight import check_owner
 from litefs_django.deploy.packing.release import Release
+from litefs_django.health.deploy_commands import how_to_replace
+from litefs_django.health.rules import SYMPTOMS, Problem, Rule, join_by_cause
 
 # A machine's own problem replaces these reports about it.
 _REPLACED = (*SYMPTOMS, Rule.NODE_DOWN, Rule.LEASE_UNKNOWN, Rule.VOTER_REFUSED, Rule.RELEASE_OUTDATED)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
@@ -13,6 +11,8 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.records.files import Config, State
 from litefs_django.deploy.records.probes import RETURN_DELAY
+from litefs_django.health.rules import Rule
+from litefs_django.system.waiting import wait_for
 
 _START_TIMEOUT = 15.0  # seconds
 _LISTING_TIMEOUT = 300.0

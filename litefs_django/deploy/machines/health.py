@@ -8,9 +8,6 @@ from dataclasses import asdict
 from itertools import chain
 from typing import Any, NamedTuple
 
-from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.json_records import from_json
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.visit import Findings
@@ -22,6 +19,9 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import PublicSide, public_address
 from litefs_django.deploy.on_machine.site_files.unshared import Unshared
 from litefs_django.deploy.packing.release import Release
+from litefs_django.health.rules import Rule
+from litefs_django.system.json_records import from_json
+from litefs_django.system.waiting import wait_for
 
 _MAX_LINES = 10
 

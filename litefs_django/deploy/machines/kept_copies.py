@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from django.template.defaultfilters import filesizeformat
 
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django.db.moments import format_moment
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data.moments import format_moment
 from litefs_django.deploy.common.kept_copy import DAILY, KeptCopy
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError

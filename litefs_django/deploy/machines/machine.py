@@ -15,9 +15,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from litefs_django._litefs.health.rules import Problem
-from litefs_django._litefs.system.json_records import from_json
-from litefs_django._litefs.system.threads import Loop
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -26,6 +23,9 @@ from litefs_django.deploy.machines.cluster_status import Status
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import MANIFEST, Release
+from litefs_django.health.rules import Problem
+from litefs_django.system.json_records import from_json
+from litefs_django.system.threads import Loop
 
 RELEASES = "/srv/litefs-site/releases"
 MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")  # of the current release, as the site's user

@@ -10,7 +10,6 @@ from functools import partial
 
 from django.template.defaultfilters import filesizeformat
 
-from litefs_django._litefs.install.build import ARCHITECTURES
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machines.cluster import Cluster
@@ -20,6 +19,7 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import addresses_of, addresses_of_machines
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.packing.resolving import Target
+from litefs_django.litefs.install.build import ARCHITECTURES
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}

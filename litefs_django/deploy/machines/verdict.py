@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from litefs_django.db.moments import format_moment
+from litefs_django.data.moments import format_moment
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import names

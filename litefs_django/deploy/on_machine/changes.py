@@ -9,7 +9,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.system import system_calls
+from litefs_django.system import system_calls
 
 # Seconds.
 _LONGEST_SLEEP = 5.0  # in case an event is lost

@@ -15,22 +15,23 @@ from django.core.management import call_command, load_command_class
 from django.db import connections
 from django.template.defaultfilters import filesizeformat
 
-from litefs_django import conf, node
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django import node
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy import layout, pausing
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
-from litefs_django.media_root import is_on_disk
+from litefs_django.litefs.mount import LiteFSMount
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 
 
 def names() -> dict[str, str]:
     """Return the file name of each alias. This also works with the offline settings."""
-    return {alias: Path(entry["NAME"]).name for alias, entry in conf.databases().items()}
+    return {alias: Path(entry["NAME"]).name for alias, entry in site_conf.databases().items()}
 
 
 def export(
@@ -45,7 +46,7 @@ def export(
     chosen = [alias for alias in wanted if connections[alias].introspection.table_names()]
     size = sum(_size(alias) for alias in chosen)
     if together_with:
-        _require_space(directory, size + (conf.read().mount_path / together_with).stat().st_size)
+        _require_space(directory, size + (site_conf.read().mount_path / together_with).stat().st_size)
         others = {alias: directory / names()[alias] for alias in chosen}
         call_command("litefs_export", together_with, directory / together_with, verbosity=0, others=others)
     else:
@@ -82,7 +83,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
         file.touch()
     # The imports of these two take longer than the copy of a small database.
     load_command_class("litefs_django", "litefs_export")
-    peers_from_settings(conf.read())
+    peers_from_settings(site_conf.read())
     pausing.pause(pausing.Point.LOADED)
     catch_up()
     positions = {alias: node.position(alias) for alias in files}
@@ -96,7 +97,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
 
 def copy_all() -> dict[str, str]:
     """Copy all databases and the uploads in them, for a download. Return the file name of each alias."""
-    settings = conf.read()
+    settings = site_conf.read()
     directory = layout.DOWNLOAD
     mount = LiteFSMount(settings.mount_path, settings.run_path)
     try:
@@ -122,7 +123,7 @@ def _unpack_directories(directory: Path) -> None:
     copy = directory / database.NAME
     if shutil.disk_usage(directory).free < layout.SPARE_SPACE + copy.stat().st_size:
         raise DeployError("The disk has too little free space for a copy of the shared directories.")
-    paths = dict(conf.read().shared_directories)
+    paths = dict(site_conf.read().shared_directories)
     with database.plain_file(copy):
         for name in copying.directory_names(copy):
             if name not in paths:  # an earlier release has shared it
@@ -152,7 +153,7 @@ def catch_up() -> None:
     primary = node.primary()
     if primary is None:
         raise DeployError("There is no primary.")
-    positions = peers_from_settings(conf.read()).client(primary.name).positions()
+    positions = peers_from_settings(site_conf.read()).client(primary.name).positions()
     for alias, name in names().items():
         if not node.wait_for(positions.get(name), _CATCH_UP_TIMEOUT, alias):
             raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
@@ -160,7 +161,7 @@ def catch_up() -> None:
 
 def sizes() -> dict[str, tuple[int, int]]:
     """Return the bytes of each database, and those of them that are unused."""
-    settings = conf.read()
+    settings = site_conf.read()
     found = {alias: (_size(alias), _size(alias, "freelist_count")) for alias in names()}
     if LiteFSMount(settings.mount_path, settings.run_path).has_file(database.NAME):
         with database.connected():

@@ -13,13 +13,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from litefs_django._litefs.health.disk import formatted_size, wanted_space
-from litefs_django._litefs.system.atomic_file import sync, write_atomically
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, MANIFEST, CopiedFile, KeptCopy, copy_name
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.health.disk import formatted_size, wanted_space
+from litefs_django.system.atomic_file import sync, write_atomically
 
 _MAX_SIZE = 1 / 10  # of the disk, for one copy; a restore needs seven times as much
 _BUDGET = 1 / 5  # of the disk; beyond it, only the newest copy of each kind stays

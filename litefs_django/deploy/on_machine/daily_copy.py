@@ -7,12 +7,12 @@ import subprocess
 import time
 from tempfile import TemporaryFile
 
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.kept_copy import DAILY
 from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.machine_files import read_text, without_site_variables
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.system.paths import exists
 
 logger = logging.getLogger(__name__)
 

@@ -10,14 +10,14 @@ import time
 from collections.abc import Collection
 from http.client import HTTPException
 
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status
-from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import call_for_each
+from litefs_django.cluster.peers.repeated_checks import RepeatedChecks
 from litefs_django.deploy import layout
 from litefs_django.deploy.records.files import Briefing, State
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.health.supervisor_status import SupervisorStatus, ask_own_status
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system.paths import exists
+from litefs_django.system.threads import call_for_each
 
 _TIMEOUT = 1.0  # seconds, for the other machines
 _STATUS_TIMEOUT = 3.0  # for this node's supervisor

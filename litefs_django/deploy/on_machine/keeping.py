@@ -11,14 +11,8 @@ from pathlib import Path
 from django.core.management import call_command
 from django.db import DatabaseError
 
-from litefs_django import conf
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.paths import exists
-from litefs_django.db.command_output import as_sentence
-from litefs_django.db.evidence import confirmed_reads
+from litefs_django.conf import site_conf
+from litefs_django.db.confirmed_reads import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY
 from litefs_django.deploy.errors import DeployError
@@ -26,6 +20,12 @@ from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.directories import database
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.litefs.positions import Position
+from litefs_django.litefs.transaction_files import ltx_files, read_header
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.formatting import as_sentence
+from litefs_django.system.paths import exists
 
 
 def keep_daily() -> str:
@@ -82,7 +82,7 @@ def _open_store() -> Iterator[CopyStore]:
 def _read_sizes(names: Collection[str] | None = None) -> dict[str, int]:
     """Return the bytes of the databases with these file names, or of all."""
     copies.catch_up()  # a replica may still lack a whole database
-    settings = conf.read()
+    settings = site_conf.read()
     sizes = {}
     present = LiteFSMount(settings.mount_path, settings.run_path).database_names()
     for name in sorted(present if names is None else present.intersection(names)):
@@ -97,7 +97,7 @@ def _export(store: CopyStore, sizes: Mapping[str, int]) -> tuple[int, dict[str, 
     """Write checked copies of these databases into `store.incomplete`. Return their second, and the TXID of each."""
     store.make_room(sum(sizes.values()))
     store.incomplete.mkdir(mode=0o700)
-    mount_path = conf.read().mount_path
+    mount_path = site_conf.read().mount_path
     moments: list[float] = []
     txids: dict[str, int] = {}
 
@@ -108,7 +108,7 @@ def _export(store: CopyStore, sizes: Mapping[str, int]) -> tuple[int, dict[str, 
     # A site may add a thousand databases, which cannot all be open at once.
     together = [name for name in sizes if name in (*copies.names().values(), database.NAME)]
     groups = [together, *([name] for name in sizes if name not in together)]
-    with confirmed_reads(conf.databases()):
+    with confirmed_reads(site_conf.databases()):
         caught_up_at = time.time()
         copies.catch_up()
         for first, *rest in filter(None, groups):

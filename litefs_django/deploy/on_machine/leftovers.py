@@ -14,8 +14,8 @@ from django.db.migrations import AddField, AddIndex, Migration, RemoveField
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django.db.migrating import progress
-from litefs_django.db.migrating.steps import database_operations
+from litefs_django.migrating import progress
+from litefs_django.migrating.steps import database_operations
 
 # Each table with each of its columns. A virtual table has no root page.
 _COLUMNS = "SELECT t.name, c.name FROM sqlite_master t, pragma_table_info(t.name) c WHERE t.type = 'table' AND rootpage"

@@ -17,11 +17,11 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.models import NOT_PROVIDED, Field
 
-from litefs_django import conf
-from litefs_django.db.migrating import progress
-from litefs_django.db.migrating.steps import Steps, database_operations, has_own_code
+from litefs_django.conf import site_conf
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.leftovers import Leftovers
+from litefs_django.migrating import progress
+from litefs_django.migrating.steps import Steps, database_operations, has_own_code
 
 _UPLOADS_MIGRATION = "litefs_files.0001_initial"
 
@@ -63,7 +63,7 @@ def has_unknown_migrations(alias: str) -> bool:
 
 def refuse_partly_unapplied() -> None:
     """Raise DeployError if this release would not start, because a rollback has stopped in one of its migrations."""
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         if reason := progress.describe_partly_unapplied(connections[alias]):
             raise DeployError(reason)
 
@@ -158,7 +158,7 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
     - `own_code`: those of `names` that run the site's own code or SQL
     - `warnings`: sentences for the person who confirms
     """
-    ways = [WayBack(connections[alias], known=known) for alias in conf.databases()]
+    ways = [WayBack(connections[alias], known=known) for alias in site_conf.databases()]
     later = {way: way.later() for way in ways}
     needed = _to_unapply(later)
     unfinished: list[str] = []

@@ -23,14 +23,14 @@ from django.db.models import Sum
 from django.db.models.functions import Length
 from django.utils.module_loading import import_string
 
-from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
-from litefs_django.db.handed_out.upload_names import DELETED, marker, version_mark
+from litefs_django.db.used_ids.upload_names import DELETED, marker, version_mark
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA, SHARED_STORAGE
 from litefs_django.directories import copying
 from litefs_django.directories.changes import ANY_FILE
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry
+from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 
 _BATCH = 500  # markers in one transaction
 _NAME_MAX = 255  # bytes in each part of a path

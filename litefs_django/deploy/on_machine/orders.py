@@ -14,14 +14,14 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import Loop, call_for_each
+from litefs_django.cluster.peers.control import ask
+from litefs_django.cluster.peers.repeated_checks import RepeatedChecks
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.machine_files import read_number, read_text
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.paths import exists
+from litefs_django.system.threads import Loop, call_for_each
 
 _INTERVAL = 1.0  # seconds between two requests to a machine
 _TIMEOUT = 1.0  # for each step of a request

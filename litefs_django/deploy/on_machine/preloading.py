@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.system.process_table import read_processes
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout, pausing
 from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.system.processes import read_processes
+from litefs_django.system.threads import run_in_thread
 
 _CGROUP = Path("/sys/fs/cgroup")
 

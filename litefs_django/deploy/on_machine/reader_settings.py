@@ -7,8 +7,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
+from litefs_django.system.paths import exists
 
 
 def _with_copy(database: dict[str, Any]) -> dict[str, Any]:
@@ -26,7 +26,7 @@ _site = {name: value for name, value in vars(import_module(layout.SETTINGS_MODUL
 globals().update(_site)
 
 MIDDLEWARE = [
-    "litefs_django.forwarding.read_only.ReadOnlyMiddleware",
+    "litefs_django.deploy.on_machine.reader_middleware.ReadOnlyMiddleware",
     *(name for name in _site["MIDDLEWARE"] if name != "litefs_django.middleware.LiteFSMiddleware"),
 ]
 DATABASES = {alias: _with_copy(database) for alias, database in _site["DATABASES"].items()}

@@ -18,8 +18,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from litefs_django._litefs.system import unix_socket
-from litefs_django._litefs.system.threads import Loop, run_in_thread
+from litefs_django.system import unix_socket
+from litefs_django.system.threads import Loop, run_in_thread
 
 # Seconds.
 _INTERVAL = 0.5  # between the starts of two checks

@@ -20,10 +20,8 @@ from django.db import DatabaseError, connections
 from django.db.migrations import Migration
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django import conf
-from litefs_django._litefs.databases.wal import commit_sizes
-from litefs_django._litefs.system.paths import exists
-from litefs_django.db.handed_out.carrying import carry_ids_over
+from litefs_django.conf import site_conf
+from litefs_django.db.used_ids.carrying import carry_ids_over
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root.worker_check import read_process
 from litefs_django.deploy.errors import DeployError
@@ -34,6 +32,8 @@ from litefs_django.deploy.on_machine.machine_files import read_manifest
 from litefs_django.deploy.on_machine.preloading import has_memory_for
 from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
+from litefs_django.litefs.wal import commit_sizes
+from litefs_django.system.paths import exists
 
 T = TypeVar("T")
 
@@ -233,7 +233,7 @@ def _age() -> float:
 def _pending_by_alias() -> dict[str, list[Migration]]:
     """Return the unapplied migrations of each database that has any."""
     pending = {}
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         if found := migrations.pending_migrations(alias):
             pending[alias] = found
     return pending
@@ -327,9 +327,9 @@ def _size(path: Path) -> int:
 
 def _request_time() -> float:
     """Return the seconds of a request to the mount, or 0 in a process that uses the exported databases."""
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return 0.0
-    litefs = conf.read()
+    litefs = site_conf.read()
     path = litefs.mount_path / litefs.databases[0].name
     began = time.monotonic()
     for _ in range(_SAMPLES):

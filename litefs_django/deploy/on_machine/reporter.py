@@ -13,13 +13,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.health.supervisor_status import ask_status
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import Loop, failing_loops
+from litefs_django.cluster.peers.control import ask
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.intent import Intent, as_unfinished
@@ -27,6 +21,12 @@ from litefs_django.deploy.on_machine import daily_copy, scheduled
 from litefs_django.deploy.on_machine.dns_link import DnsLink
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text
 from litefs_django.deploy.on_machine.orders import Peers, ServerState
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.health.supervisor_status import ask_status
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.paths import exists
+from litefs_django.system.threads import Loop, failing_loops
 
 _INTERVAL = 2.0  # seconds
 _PEER_INTERVAL = 15.0

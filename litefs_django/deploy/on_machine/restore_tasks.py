@@ -14,16 +14,12 @@ from django.core.management import CommandError, call_command
 from django.db import DatabaseError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django import conf
-from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotInBackup
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django._litefs.system.waiting import wait_for
-from litefs_django.db.command_output import as_sentence
-from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.db.moments import format_moment, parse_moment
-from litefs_django.db.restoring import describe_restored, local_page_count, offering_moments, open_store
+from litefs_django.backup.errors import BackupError, DamagedBackup, NotInBackup
+from litefs_django.backup.opening import open_store
+from litefs_django.conf import site_conf
+from litefs_django.data.moments import format_moment, parse_moment
+from litefs_django.data.restoring import describe_restored, local_page_count, offering_moments
+from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, NO_BACKUP, copy_name, is_copy_name
@@ -33,9 +29,14 @@ from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.deploy.on_machine.migrations import known_migrations
 from litefs_django.directories import database
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.system.atomic_file import AtomicFile
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.formatting import as_sentence
+from litefs_django.system.waiting import wait_for
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.backup.plan import Plan
+    from litefs_django.backup.plan import Plan
 
 _RESTORE = "litefs_deploy restore"  # what the user types before a time
 _PAUSE = 0.5  # seconds
@@ -45,10 +46,10 @@ _END_OF_SECOND = 0.999  # the backup's times are in milliseconds
 
 def restore_copies(moment: str) -> dict[str, object]:
     """Restore all databases into files. Return their paths on the mount, a line about each, and the exact moment."""
-    settings = conf.read()
+    settings = site_conf.read()
     if not settings.backup:
         raise DeployError(NO_BACKUP)
-    from litefs_django._litefs.backup.discovery import find_added  # needs the extra "backup"
+    from litefs_django.backup.discovery import find_added  # needs the extra "backup"
 
     shutil.rmtree(layout.RESTORED, ignore_errors=True)
     layout.RESTORED.mkdir(mode=0o700)
@@ -83,7 +84,7 @@ def restore_copies(moment: str) -> dict[str, object]:
 
 def restore_kept(name: str) -> dict[str, object]:
     """Like `restore_copies`, from the copy with this name on this machine. The name stands for the moment."""
-    settings = conf.read()
+    settings = site_conf.read()
     store = CopyStore()
     shutil.rmtree(layout.RESTORED, ignore_errors=True)
     layout.RESTORED.mkdir(mode=0o700)
@@ -125,7 +126,7 @@ def _refuse_later_migrations(alias: str, copy: Path) -> None:
 
 def _restore(url: str, copy: Path, at: datetime) -> str:
     """Restore the database that has the copy's name. Return a line about it."""
-    from litefs_django._litefs.backup.restore import restore  # needs the extra "backup"
+    from litefs_django.backup.restore import restore  # needs the extra "backup"
 
     store = open_store(url, copy.name)
     with AtomicFile(copy) as part, offering_moments(_RESTORE):
@@ -137,11 +138,11 @@ def _restore(url: str, copy: Path, at: datetime) -> str:
 
 def _carry_over_if_deleted(url: str, copy: Path) -> str:
     """Take the used ids from the backup if litefs_import will find none on the node. Return any doubt, or ""."""
-    from litefs_django.db.handed_out.from_backup import carry_over_newest  # needs the extra "backup"
+    from litefs_django.db.used_ids.from_backup import carry_over_newest  # needs the extra "backup"
 
     name = copy.name
     try:
-        pages = local_page_count(conf.read().data_path, name)
+        pages = local_page_count(site_conf.read().data_path, name)
         if pages is not None and pages > 1:  # more than the schema's page
             return ""
         return carry_over_newest(open_store(url, name), copy, copy.with_name(f"{name}-newest"))
@@ -184,7 +185,7 @@ def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, o
     - `unproved`: the databases whose undo may lack their last writes
     - `migrations`: those that the replaced data has, and this release lacks
     """
-    settings = conf.read()
+    settings = site_conf.read()
     aliases = {entry.name: entry.alias for entry in settings.databases}
     try:
         txids = _find_undo(second, databases, time.monotonic() + timeout)
@@ -206,7 +207,7 @@ def _find_undo(second: int, databases: list[str], deadline: float) -> dict[str, 
     """Return the last TXID of each database in the undo. It lacks those that the site had deleted."""
     if kept := CopyStore().find(copy_name(BEFORE_RESTORE, second)):
         return {name: kept.files[name].txid for name in databases if name in kept.files}
-    if not conf.read().backup:
+    if not site_conf.read().backup:
         raise BackupError("The site has no backup.")
     ends = {name: _plan_restore(name, second, deadline).end for name in databases}
     return {name: end.last for name, end in ends.items() if end.size}
@@ -215,11 +216,11 @@ def _find_undo(second: int, databases: list[str], deadline: float) -> dict[str, 
 def _plan_restore(name: str, second: int, deadline: float) -> Plan:
     """Wait until the backup has that second. Raise BackupError after the deadline."""
     # These need the extra "backup".
-    from litefs_django._litefs.backup.catalog import Catalog
-    from litefs_django._litefs.backup.plan import plan
-    from litefs_django._litefs.backup.store import BackupStore, database_url
+    from litefs_django.backup.catalog import Catalog
+    from litefs_django.backup.plan import plan
+    from litefs_django.backup.store import BackupStore, database_url
 
-    url = conf.read().backup
+    url = site_conf.read().backup
     assert url is not None
     while True:
         try:

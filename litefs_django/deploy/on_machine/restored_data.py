@@ -18,16 +18,16 @@ from django.db import connections
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils.encoding import force_bytes
 
-from litefs_django import conf
-from litefs_django._litefs.backup.errors import BackupError
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.system.waiting import wait_for
+from litefs_django.backup.errors import BackupError
+from litefs_django.conf import site_conf
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.leftovers import Leftovers
 from litefs_django.deploy.on_machine.migrations import known_migrations, pending_migrations
+from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.backup.store import BackupStore
+    from litefs_django.backup.store import BackupStore
 
 _KEY_FILE = "litefs_django.key.json"
 _VERSION = 1
@@ -50,7 +50,7 @@ def inspect_restored(generated_key: str) -> dict[str, object]:
     other_apps: set[str] = set()
     pending: set[str] = set()
     columns: set[str] = set()
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         leftovers = Leftovers(connections[alias], known)
         migrations = pending_migrations(alias)
         later.update(leftovers.newer_than_release())
@@ -103,7 +103,7 @@ def _has_signed_last_session() -> bool | None:
 
 
 def _last_session() -> str | None:
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         if "django_session" in connections[alias].introspection.table_names():
             with connections[alias].cursor() as cursor:
                 cursor.execute("SELECT session_data FROM django_session ORDER BY rowid DESC LIMIT 1")
@@ -114,7 +114,7 @@ def _last_session() -> str | None:
 
 def record_key() -> None:
     """Store a salted hash of SECRET_KEY, if the site has a backup. Raise DeployError if that fails or hangs."""
-    if not conf.read().backup:
+    if not site_conf.read().backup:
         return
     try:
         run_in_thread(_record).result(_TIMEOUT)
@@ -148,7 +148,7 @@ def _hash(salt: str) -> str:
 
 
 def _has_begun() -> bool:
-    from litefs_django._litefs.backup.records import read_mark  # needs the extra "backup"
+    from litefs_django.backup.records import read_mark  # needs the extra "backup"
 
     try:
         return read_mark(_open_store()) is not None
@@ -159,8 +159,8 @@ def _has_begun() -> bool:
 
 def _open_store() -> BackupStore:
     """Return the backup of the first database."""
-    from litefs_django._litefs.backup.store import BackupStore, database_url  # needs the extra "backup"
+    from litefs_django.backup.store import BackupStore, database_url  # needs the extra "backup"
 
-    litefs = conf.read()
+    litefs = site_conf.read()
     assert litefs.backup is not None
     return BackupStore(database_url(litefs.backup, litefs.databases[0].name), mkdir=False)

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.system.systemd import next_run
 from litefs_django.deploy import layout
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.system.systemd import next_run
 
 _VERSION = "1"
 _PATIENCE = 600.0  # seconds; a frequent command may miss some runs

@@ -21,11 +21,6 @@ from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.supervisor.os_signals import FORWARDED
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.atomic_file import write_atomically
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text, without_site_variables
@@ -37,6 +32,11 @@ from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.status_socket import serve_status
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 from litefs_django.deploy.pausing import Point
+from litefs_django.supervisor.os_signals import FORWARDED
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system.atomic_file import write_atomically
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.paths import exists
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from litefs_django._litefs.config.directories import real_shared_path
-from litefs_django._litefs.peers.control import ask
+from litefs_django.cluster.peers.control import ask
+from litefs_django.conf.directories import real_shared_path
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.machine_files import read_manifest
 

@@ -8,12 +8,12 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from litefs_django._litefs.diagnosis.status import cluster_status
-from litefs_django._litefs.diagnosis.status_json import as_dict
-from litefs_django._litefs.start import health_settings
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system import unix_socket
-from litefs_django._litefs.system.threads import Loop, run_in_thread
+from litefs_django.health.status.collecting import cluster_status
+from litefs_django.health.status.json_format import as_dict
+from litefs_django.supervisor.start import health_settings
+from litefs_django.supervisor.supervisor_config import SupervisorConfig
+from litefs_django.system import unix_socket
+from litefs_django.system.threads import Loop, run_in_thread
 
 logger = logging.getLogger(__name__)
 

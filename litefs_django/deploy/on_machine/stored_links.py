@@ -26,7 +26,7 @@ from django.db.models.functions import Cast
 from django.urls import Resolver404, resolve
 
 from litefs_django.checks.setups import uploads_directory
-from litefs_django.media_root import is_on_disk
+from litefs_django.conf.media_root import is_on_disk
 
 _CODE = "W110"
 _ID = f"litefs_django.{_CODE}"
@@ -121,7 +121,7 @@ class _Uploads:
     """The site's uploads. `private` has the names that PUBLIC_UPLOADS lacks."""
 
     def __init__(self) -> None:
-        self._rules: Any = import_module("litefs_django.files.signed_storage")  # only if that app is installed
+        self._rules: Any = import_module("litefs_django.deploy.uploads.signed_storage")  # only if that app is installed
         self._deploy = getattr(settings, "LITEFS_DEPLOY", {})
         url = urlsplit(settings.MEDIA_URL)
         self._hosts = self._deploy.get("DOMAINS", ())

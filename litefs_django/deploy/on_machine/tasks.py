@@ -15,12 +15,10 @@ from django.core.checks import run_checks
 from django.db import OperationalError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django import conf
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
-from litefs_django.db.evidence import confirmed_reads
+from litefs_django.conf import site_conf
+from litefs_django.db.confirmed_reads import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
@@ -40,13 +38,15 @@ from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
 from litefs_django.deploy.on_machine.stored_links import check_stored_domains, check_stored_links
 from litefs_django.deploy.on_machine.trial import Page, try_server
 from litefs_django.deploy.on_machine.unapplying import unapply
+from litefs_django.system.paths import exists
+from litefs_django.system.threads import run_in_thread
 
 
 def certificates() -> list[str]:
     """Return the key and certificate of this machine's Caddy, and the certificates that it trusts."""
-    from litefs_django._litefs.peers.certificates import issue_for_https
+    from litefs_django.cluster.peers.certificates import issue_for_https
 
-    litefs = conf.read()
+    litefs = site_conf.read()
     this = litefs.cluster.this_node
     identity = issue_for_https(this.name, litefs.secrets, this.address)
     return [identity.key_and_certificate, identity.authorities]
@@ -63,19 +63,19 @@ def trial(release: str, domain: str, path: str, visits_admin: bool = False) -> d
         raise DeployError("\n".join(errors))
     has_all_migrations = False
     has_later_migrations = False
-    if is_litefs_mounted(conf.read()):
-        mount_shared(Path(release), conf.read().run_path, is_trial=True)
+    if is_litefs_mounted(site_conf.read()):
+        mount_shared(Path(release), site_conf.read().run_path, is_trial=True)
         try:
             migrations.refuse_partly_unapplied()
             has_all_migrations = is_migrated()
-            has_later_migrations = any(map(migrations.has_unknown_migrations, conf.databases()))
+            has_later_migrations = any(map(migrations.has_unknown_migrations, site_conf.databases()))
         except OperationalError:
             # The server can be tried without a readable database.
             pass
         connections.close_all()
     flaws = {}
     untried = []
-    if not conf.read().cluster.this_node.is_witness:
+    if not site_conf.read().cluster.this_node.is_witness:
         # The page may need the new tables. In that case, the rehearsal requests it.
         page = Page(Path(release), domain, path if has_all_migrations else None)
         server = run_in_thread(lambda: try_server(page))
@@ -94,12 +94,14 @@ def trial(release: str, domain: str, path: str, visits_admin: bool = False) -> d
 
 
 def is_migrated() -> bool:
-    return not any(migrations.pending_migrations(alias) for alias in conf.databases())
+    return not any(migrations.pending_migrations(alias) for alias in site_conf.databases())
 
 
 def read_state() -> dict[str, object]:
     """Return what a dry run needs to know about the deployed site."""
-    applied = {alias: list(MigrationRecorder(connections[alias]).applied_migrations()) for alias in conf.databases()}
+    applied = {
+        alias: list(MigrationRecorder(connections[alias]).applied_migrations()) for alias in site_conf.databases()
+    }
     has_backup = bool(settings.LITEFS.get("BACKUP"))
     return {"applied": applied, "has_backup": has_backup, "time_zone": settings.TIME_ZONE or "UTC"}
 
@@ -115,8 +117,8 @@ def check_alerts() -> list[str]:
 
 def databases_with_tables() -> list[str]:
     """Return the aliases of the databases that are not empty."""
-    with confirmed_reads(conf.databases()):
-        return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
+    with confirmed_reads(site_conf.databases()):
+        return [alias for alias in site_conf.databases() if connections[alias].introspection.table_names()]
 
 
 def drop_tables() -> None:

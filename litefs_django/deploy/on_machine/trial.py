@@ -17,12 +17,12 @@ from urllib.parse import unquote, urlsplit
 from django.conf import settings
 from django.urls import Resolver404, resolve
 
-from litefs_django import conf
-from litefs_django._litefs.system import unix_socket
+from litefs_django.conf import site_conf
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Get, Response, Visit, fetch, page_problem
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
+from litefs_django.system import unix_socket
 
 _TIMEOUT = 120.0  # seconds
 _HASH_IN_NAME = re.compile(r"\.[0-9a-f]{12}\.")  # from ManifestStaticFilesStorage
@@ -87,7 +87,7 @@ def _start_server(release: Path, socket_path: Path, variables: Mapping[str, str]
         options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
         return subprocess.Popen(
             [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
-            env={**os.environ, **variables, conf.TRIAL: "1"},
+            env={**os.environ, **variables, site_conf.TRIAL: "1"},
             stdout=sys.stderr,
             pass_fds=[listener.fileno()],
         )
@@ -127,4 +127,4 @@ def is_upload(path: str) -> bool:
         view = resolve(unquote(path)).func
     except Resolver404:
         return False
-    return view.__module__ == "litefs_django.files.deployed_views"
+    return view.__module__ == "litefs_django.deploy.uploads.views"

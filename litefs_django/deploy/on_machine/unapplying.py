@@ -25,19 +25,19 @@ from django.db.migrations.exceptions import InconsistentMigrationHistory
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from litefs_django import conf
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.atomic_file import sync
-from litefs_django._litefs.system.file_lock import migration_lock_path
-from litefs_django._litefs.system.paths import exists
+from litefs_django.conf import site_conf
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
-from litefs_django.db.evidence import confirmed_reads
-from litefs_django.db.handed_out.schema_changes import remember_dropped
-from litefs_django.db.migrating import progress
-from litefs_django.db.migrating.steps import Hook, Steps, UncertainMigration, run_deferred_sql
+from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.used_ids.schema_changes import remember_dropped
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.migrations import WayBack, obstacles
+from litefs_django.migrating import progress
+from litefs_django.migrating.steps import Hook, Steps, UncertainMigration, run_deferred_sql
+from litefs_django.system.atomic_file import sync
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.file_lock import migration_lock_path
+from litefs_django.system.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def unapply(known: Collection[str], directory: str) -> str:
     Another call continues after an interruption. It keeps the copies if `directory` has them. Raise DeployError.
     """
     try:
-        with _migration_locks(), confirmed_reads(conf.databases()):
+        with _migration_locks(), confirmed_reads(site_conf.databases()):
             aliases = _aliases_to_unapply(known)
             _copy_once(Path(directory))
             for alias in aliases:
@@ -67,7 +67,7 @@ def _aliases_to_unapply(known: Collection[str]) -> list[str]:
     aliases = []
     migrations: list[Migration] = []
     unfinished: list[str] = []
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         way = WayBack(connections[alias], known=known)
         if later := way.later():
             aliases.append(alias)
@@ -77,7 +77,7 @@ def _aliases_to_unapply(known: Collection[str]) -> list[str]:
     if reasons:
         distinct_reasons = dict.fromkeys(reasons)
         raise DeployError(f"The migrations cannot be unapplied: {'; '.join(distinct_reasons)}.")
-    # "default" is first: only its run may change it (db/migrating/DESIGN.md).
+    # "default" is first: only its run may change it (migrating/DESIGN.md).
     return sorted(aliases, key=lambda alias: alias != DEFAULT_DB_ALIAS)
 
 
@@ -97,7 +97,7 @@ def _copy_once(directory: Path) -> None:
 @contextmanager
 def _migration_locks() -> Iterator[None]:
     """Keep out litefs_migrate, and an earlier call that has outlived its connection. Raise DeployError on a replica."""
-    aliases = conf.databases() if conf.is_enabled() else ()
+    aliases = site_conf.databases() if site_conf.is_enabled() else ()
     with ExitStack() as stack:
         for alias in aliases:
             file = connections[alias].database_file  # type: ignore[attr-defined]
@@ -140,7 +140,7 @@ class _Executor(WayBack):
         return super().migrate(targets, plan, *args, **kwargs)
 
     def unapply_migration(self, state: ProjectState, migration: Migration, fake: bool = False) -> ProjectState:
-        """Unapply it in steps, so that another run continues after an interruption (db/migrating/DESIGN.md)."""
+        """Unapply it in steps, so that another run continues after an interruption (migrating/DESIGN.md)."""
         try:
             steps = Steps(migration, self.connection, is_backwards=True)
             # Only Django's executor gets the copy. The hooks need the migration's own operations.

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.peers.applications import MUST_WAIT
+from litefs_django.cluster.peers.applications import MUST_WAIT
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
-from litefs_django.forwarding import holds
-from litefs_django.forwarding.signing import HOP
+from litefs_django.forwarding.wire import holds
+from litefs_django.forwarding.wire.signing import HOP
 from litefs_django.server.request_head import parse_head
 
 _MAX_WAITING = 1000  # requests

@@ -15,13 +15,13 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django._litefs.system.atomic_file import write_atomically
-from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.unfinished_tasks import Drain
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_text, without_site_variables
+from litefs_django.ipc.node_file import RUN_ID_VARIABLE
+from litefs_django.ipc.unfinished_tasks import Drain
+from litefs_django.system.atomic_file import write_atomically
+from litefs_django.system.paths import exists
 
 # Seconds.
 _RESTART_DELAY = 2.0

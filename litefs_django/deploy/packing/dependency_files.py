@@ -6,11 +6,11 @@ import configparser
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing import lock_files
 from litefs_django.deploy.packing.declarations import PRODUCTION, Pyproject, read_setup
 from litefs_django.deploy.packing.pip_format import read_lines, read_text
+from litefs_django.system.paths import exists
 
 LOCKS = {
     "uv.lock": lock_files.read_uv,

@@ -15,10 +15,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.git import is_ignored
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
+from litefs_django.system.paths import exists
 
 if TYPE_CHECKING:
     from dotenv.parser import Binding

@@ -10,8 +10,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
+from litefs_django.system.paths import exists
 
 # With --directory, git names an ignored directory instead of its files.
 _LIST_IGNORED = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")

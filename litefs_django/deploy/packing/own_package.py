@@ -15,11 +15,11 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from litefs_django._litefs import __version__
-from litefs_django._litefs.errors import BinaryError
-from litefs_django._litefs.install import binary, build
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
+from litefs_django.litefs.install import binary, build
+from litefs_django.system.errors import BinaryError
+from litefs_django.system.paths import exists
+from litefs_django.version import __version__
 
 PACKAGE = Path(__file__).parents[2]
 WHEEL_NAME = f"litefs_django-{__version__}-py3-none-any.whl"

@@ -16,8 +16,8 @@ from enum import Enum, auto
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.packing.git import list_ignored_and_tracked
+from litefs_django.system.paths import exists
 
 _OF_TOOLS = (".git", ".hg", ".DS_Store", "__pycache__", "*.pyc", ".*_cache")
 _SECRETS_AND_DATABASES = (".env", ".env.*", ".envs", "*.sqlite3", "*.sqlite3-*")

@@ -16,8 +16,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django._litefs.install import binary
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
@@ -28,6 +26,8 @@ from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.git import find_commit
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.resolving import Resolution
+from litefs_django.litefs.install import binary
+from litefs_django.system.json_records import from_json
 
 MANIFEST = "release.json"
 PYLOCK = "pylock.toml"

@@ -11,12 +11,12 @@ from urllib.parse import quote
 
 import django
 
-from litefs_django._litefs.install.extras import REQUIREMENTS
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing import dependency_files
 from litefs_django.deploy.packing.declarations import Pyproject
 from litefs_django.deploy.packing.lock_files import LEFT_OUT
 from litefs_django.deploy.packing.pip_format import hashes_in, is_option, local_path, package_name, parse, relocate
+from litefs_django.system.extras import REQUIREMENTS
 
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
 _DJANGO_PROMETHEUS_EXTRA = re.compile(r"\[[^]]*django[-_.]prometheus[^]]*\]", re.IGNORECASE)

@@ -13,9 +13,8 @@ from django.conf import global_settings, settings
 from django.core.files.storage import FileSystemStorage
 from django.utils.module_loading import import_string
 
-from litefs_django import conf
-from litefs_django._litefs.config import validators
-from litefs_django._litefs.config.directories import has_only_data
+from litefs_django.conf import site_conf, validators
+from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_databases, unused_media_root
 from litefs_django.deploy.common.fix import Fix
@@ -240,14 +239,14 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
     names = {}
     for alias, database in ({"default": {}} | own).items():
         engine = str(database.get("ENGINE", ""))
-        if conf.uses_litefs(database):
+        if site_conf.uses_litefs(database):
             continue
-        if ("sqlite" in engine or "spatialite" in engine) and not conf.is_in_memory(database):
+        if ("sqlite" in engine or "spatialite" in engine) and not site_conf.is_in_memory(database):
             names[alias] = Path(local.get(alias) or database.get("NAME") or f"{alias}.sqlite3").name
         elif alias == "default" and alias in local:
             names[alias] = local[alias].name
             console.note(f"Warning: the machines use SQLite like this computer, not {engine or 'a database server'}.")
-    if not names and not any(map(conf.uses_litefs, own.values())):
+    if not names and not any(map(site_conf.uses_litefs, own.values())):
         raise DeployError("DATABASES contains no SQLite file. litefs_django replicates only SQLite.")
     return names
 
@@ -255,7 +254,9 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
 def _renamed_databases(loaded: LoadedSettings) -> dict[str, str]:
     """Return the file name of each database that keeps its ENGINE, which uses LiteFS already, but has a path."""
     own = loaded.values.get("DATABASES", {})
-    paths = {alias: Path(database.get("NAME") or "") for alias, database in own.items() if conf.uses_litefs(database)}
+    paths = {
+        alias: Path(database.get("NAME") or "") for alias, database in own.items() if site_conf.uses_litefs(database)
+    }
     return {alias: path.name for alias, path in paths.items() if len(path.parts) > 1}
 
 

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.config.plain_values import find_texts
+from litefs_django.conf.plain_values import find_texts
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from django.apps import apps
 
-from litefs_django._litefs.config.directories import has_only_data
+from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.development_data import local_databases, local_uploads
 from litefs_django.deploy.node_settings import shared_directories

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from django.conf import settings
 
-from litefs_django._litefs.system.paths import exists
-from litefs_django.deploy import layout
+from litefs_django.conf.validators import redacted
+from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.project.loading import PLACEHOLDER, LoadedSettings, Loader, base_module
-from litefs_django.deploy.project.missing_call import as_missing_call
 from litefs_django.deploy.project.settings_modules import is_for_development
+from litefs_django.system.paths import exists
 
 PRODUCTION = "production"
 _NAME = "[a-z][a-z0-9_]*"
 _STRING = re.compile(r"""["']([^"'\s]+)["']""")
 _ENV_FILE = re.compile(r"""^[^#\n]*["']ENV_FILE["']\]?\s*[:=]\s*["']([^"']+)["']""", re.MULTILINE)
+
+_KEY_VARIABLE = re.compile(r"""^SECRET_KEY = os\.environ\[["'](\w+)["']\]""", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -161,3 +165,33 @@ def is_default_module(project: Path, module: str) -> bool:
     text = (project / "manage.py").read_text("utf-8", "replace")
     named = re.findall(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["']\]?\s*[,=]\s*["']([\w.]+)["']""", text, re.MULTILINE)
     return set(named) == {module}
+
+
+def as_missing_call(path: Path, text: str, values: Mapping[str, Any]) -> DeployError:
+    """Return the error for a file with this text and these settings."""
+    lines = "".join(f"\n\t    {line}" for line in _new_lines(text, values))
+    return DeployError(
+        f"{path} does not call configure_machine(). Keep everything up to the end of LITEFS_DEPLOY. Replace the "
+        f"generated lines below it by these, and write your own settings after them:{lines}"
+    )
+
+
+def _new_lines(text: str, values: Mapping[str, Any]) -> Iterator[str]:
+    # With another file name, the site would start with an empty database.
+    names = {
+        alias: Path(database["NAME"]).name
+        for alias, database in values.get("DATABASES", {}).items()
+        if database.get("ENGINE") == node_settings.ENGINE
+    }
+    yield f"from {node_settings.__name__} import configure_machine"
+    yield f"configure_machine(globals(), databases={json.dumps(names, ensure_ascii=False)})"
+    for variable in _KEY_VARIABLE.findall(text):
+        if variable != "SECRET_KEY":
+            yield f'SECRET_KEY = os.environ["{variable}"]'
+    litefs = values["LITEFS"]
+    if litefs.get("BIND_ADDRESS") == "::":
+        yield 'LITEFS["BIND_ADDRESS"] = "::"'
+    if backup := litefs.get("BACKUP"):
+        yield f'LITEFS["BACKUP"] = {json.dumps(redacted(backup))}'
+    if (litefs.get("ALERTS") or {}).get("MAIL_ADMINS"):
+        yield 'LITEFS["ALERTS"]["MAIL_ADMINS"] = True'

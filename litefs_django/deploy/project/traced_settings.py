@@ -15,7 +15,7 @@ from functools import partial
 from types import FrameType, ModuleType
 from typing import Any
 
-from litefs_django._litefs.config.plain_values import as_plain
+from litefs_django.conf.plain_values import as_plain
 from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.libraries import explaining_failure
 from litefs_django.deploy.isolation.rules import Isolation

@@ -13,8 +13,8 @@ from django.utils.module_loading import import_string
 from django.views.static import serve
 
 from litefs_django.checks.storages import file_fields
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.console import Console
-from litefs_django.media_root import is_on_disk
 
 _ANSWERS = {
     "everyone": "everyone who has an upload's URL can read it, as with nginx",
@@ -33,7 +33,7 @@ def suggests_everyone() -> bool:
     path = f"{settings.MEDIA_URL}a.jpg"
     try:
         # The deploy may not import the app `files`, which is a layer above it (pyproject.toml).
-        if settings.MEDIA_URL == "/" or import_string("litefs_django.files.signed_storage.requires_login")():
+        if settings.MEDIA_URL == "/" or import_string("litefs_django.deploy.uploads.signed_storage.requires_login")():
             return False
         return _is_served_as_static(path) or resolve(path).func is serve
     except Exception:  # no URL pattern matches, or the site does not load, which the checks report

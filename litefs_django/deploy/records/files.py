@@ -9,10 +9,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
 
-from litefs_django._litefs.health.rules import Problem
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.records.plan import Record
+from litefs_django.health.rules import Problem
+from litefs_django.system.json_records import from_json
 
 VARIABLE_PREFIX = "LITEFS_DNS_"
 View = Mapping[str, Mapping[str, int]]  # one machine's verdicts, by domain and address

@@ -15,9 +15,9 @@ import dns.rcode
 import dns.resolver
 from dns.exception import DNSException
 
-from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.records.plan import Record, addresses_of, describe
+from litefs_django.system.threads import call_for_each
 
 TIMEOUT = 20  # seconds for all servers
 _QUERY_TIMEOUT = 3.0

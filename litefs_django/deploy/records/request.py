@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy.errors import ProviderError, UnsuitableProvider
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.records.plan import Record, Verdicts
+from litefs_django.system.json_records import from_json
 
 # job._perform has the steps of each. Only a deploy runs the first four, and only a machine the last two.
 Job = Literal["inspect", "prove", "adopt", "rewrite", "list", "sync", "test"]

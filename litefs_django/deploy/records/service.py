@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import chain
 
-from litefs_django._litefs.health.rules import Problem, Rule
-from litefs_django._litefs.system.threads import Loop, failing_loops
 from litefs_django.deploy import layout
 from litefs_django.deploy.records import plan, probes
 from litefs_django.deploy.records.files import Briefing, Config, State, View, may_change
 from litefs_django.deploy.records.plan import Verdict, Verdicts
 from litefs_django.deploy.records.upkeep import DomainKeeper
+from litefs_django.health.rules import Problem, Rule
+from litefs_django.system.threads import Loop, failing_loops
 
 _TICK = 1.0  # seconds
 _STATE_LIFETIME = 10

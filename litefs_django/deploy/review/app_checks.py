@@ -31,7 +31,7 @@ from litefs_django.deploy.review.registry import LoadedSite, site_checks
 _DERIVED = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json")  # not the owner's assets
 # By name, because the deploy may not import the app `files`, which is a layer above it (pyproject.toml).
 _DATABASE_STORAGE = "litefs_django.files.storage.DatabaseStorage"
-_SIGNED_STORAGE = "litefs_django.files.signed_storage.SignedStorage"
+_SIGNED_STORAGE = "litefs_django.deploy.uploads.signed_storage.SignedStorage"
 
 
 def stores_uploads() -> bool:
@@ -85,7 +85,7 @@ def check_uploads(site: LoadedSite) -> Iterator[Finding]:
 
 def _check_login() -> Iterator[Finding]:
     with suppress(ImportError):  # a middleware may need PACKAGES, which only the machines have
-        if import_string("litefs_django.files.signed_storage.requires_login")():
+        if import_string("litefs_django.deploy.uploads.signed_storage.requires_login")():
             yield Finding(
                 "W110",
                 'LoginRequiredMiddleware also applies to "PUBLIC_UPLOADS": a URL without a signature needs a login.',

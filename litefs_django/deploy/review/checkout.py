@@ -9,7 +9,6 @@ from pathlib import Path
 
 from django.core.management.base import OutputWrapper
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
@@ -23,6 +22,7 @@ from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.first_fix import describe, generate_settings
 from litefs_django.deploy.review.release_review import ReleaseReview
+from litefs_django.system.paths import exists
 
 # Stands for the command line of a first deploy. Nothing connects to these machines.
 _THREE_MACHINES = FirstArguments(

@@ -16,16 +16,15 @@ from django.conf import settings
 from django.core.cache.backends.db import BaseDatabaseCache
 from django.core.checks import run_checks
 
-from litefs_django import conf
-from litefs_django._litefs.config.changed_settings import as_text
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.config.settings import AlertsConfig, LiteFSSettings
-from litefs_django._litefs.install.extras import pip_command
 from litefs_django.checks.caches_sessions_uploads import find_caches
 from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.checks.setups import is_shared
 from litefs_django.checks.storages import disk_storages
+from litefs_django.conf import site_conf
+from litefs_django.conf.changed_settings import as_text
+from litefs_django.conf.parse import parse_settings
+from litefs_django.conf.settings import AlertsConfig, LiteFSSettings
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.common.site import SiteSettings
@@ -34,6 +33,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks  # noqa: F401  # registers the checks
 from litefs_django.deploy.review.findings import Description, Finding
 from litefs_django.deploy.review.registry import LoadedSite, site_checks
+from litefs_django.system.extras import pip_command
 
 _NOT_SHOWN = (
     "mail.E001",  # W112 has the fix
@@ -82,7 +82,7 @@ def describe(
 def _online_settings() -> LiteFSSettings:
     """Return LITEFS as the first machine will read it. on_machine/offline_settings.py has saved the values."""
     online = settings.ONLINE_LITEFS  # type: ignore[misc]
-    names = {alias: settings.ONLINE_NAMES[alias] for alias in conf.databases()}  # type: ignore[misc]
+    names = {alias: settings.ONLINE_NAMES[alias] for alias in site_conf.databases()}  # type: ignore[misc]
     first_node = next(iter(online.get("NODES") or ()), "")
     litefs = parse_settings({**online, "NODE": first_node}, names)
     if not litefs.enabled or litefs.has_fixed_primary or not litefs.databases:
@@ -173,7 +173,7 @@ def check_databases(site: LoadedSite) -> Iterator[Finding]:
         )
         if _is_in_release(path, site.copy) and not is_local:
             place = f"DATABASES[{json.dumps(alias)}]"
-            line = f"{place} |= {json.dumps({'ENGINE': conf.ENGINE, 'NAME': path.name})}"
+            line = f"{place} |= {json.dumps({'ENGINE': site_conf.ENGINE, 'NAME': path.name})}"
             message = f"{place} is a file of the release, which is read-only."
             if is_shared(path):
                 message = f"{place} is in a shared directory, where SQLite cannot write."

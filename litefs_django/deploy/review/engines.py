@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from django.conf import settings
 from django.db import connections
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.deploy import layout
 from litefs_django.deploy.review.findings import Finding, listing
 
@@ -18,7 +18,7 @@ def replaced_engines() -> list[str]:
         alias
         for alias, database in settings.DATABASES.items()
         if not database.get("ENGINE", "django.db.").startswith("django.db.")
-        if not conf.uses_litefs(database) and not conf.is_in_memory(database)
+        if not site_conf.uses_litefs(database) and not site_conf.is_in_memory(database)
         if connections[alias].vendor == "sqlite"
     ]
 
@@ -30,7 +30,7 @@ def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
     lines = [
         "# litefs_backend/base.py, beside manage.py",
         f"from {engine} import base",
-        f"from {conf.ENGINE} import base as litefs",
+        f"from {site_conf.ENGINE} import base as litefs",
         "class DatabaseWrapper(litefs.DatabaseWrapper, base.DatabaseWrapper): pass",
         f"# at the end of {layout.SETTINGS_FILE if is_deployed else 'your settings'}",
         *(f'{place} = "litefs_backend"' for place in places),

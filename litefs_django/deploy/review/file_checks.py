@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django.apps import apps
 
-from litefs_django._litefs.config.directories import has_only_data
+from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.fix import adding
 from litefs_django.deploy.errors import DeployError, SettingsMistake

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from django.conf import settings
 
-from litefs_django._litefs.config.directories import has_only_data
 from litefs_django.checks.storages import disk_storages
+from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.common.fix import Fix

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from litefs_django._litefs.config.plain_values import find_texts
+from litefs_django.conf.plain_values import find_texts
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from django.conf import settings
 
+from litefs_django.alerts.channels import BLOCKED_PORTS, is_rejected_sender
 from litefs_django.checks.uses import mail_sender
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.registry import LoadedSite, site_checks
-from litefs_django.monitoring.alert_channels import BLOCKED_PORTS, is_rejected_sender
 
 _SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _SENDERS = ("DEFAULT_FROM_EMAIL", "SERVER_EMAIL")

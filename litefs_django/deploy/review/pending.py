@@ -8,7 +8,7 @@ from django.db import connections
 from django.db.backends.sqlite3.base import DatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.deploy.on_machine import migrations
 
 
@@ -18,7 +18,7 @@ def find_pending(applied: dict[str, list[list[str]]]) -> dict[str, Any]:
     `applied` has each alias's apps and names.
     """
     pending = []
-    for alias in conf.databases():
+    for alias in site_conf.databases():
         # Django plans migrations from a database's records, so give it one with those of the machines.
         in_memory = connections[alias].settings_dict | {"NAME": ":memory:", "OPTIONS": {}}
         connections[alias] = DatabaseWrapper(in_memory, alias)
@@ -29,5 +29,5 @@ def find_pending(applied: dict[str, list[list[str]]]) -> dict[str, Any]:
         "names": sorted(set(map(str, pending))),
         "obstacles": migrations.obstacles(pending),
         "are_additions": migrations.are_additions(pending),
-        "has_later_migrations": any(map(migrations.has_unknown_migrations, conf.databases())),
+        "has_later_migrations": any(map(migrations.has_unknown_migrations, site_conf.databases())),
     }

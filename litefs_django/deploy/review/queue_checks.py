@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.loading import LoadedSettings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.job_checks import settings_with_beat_entries
+from litefs_django.system.paths import exists
 
 # The management commands that run until they are stopped.
 WORKER_COMMANDS = (

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from django.core import checks
 
 if TYPE_CHECKING:  # the task `describe` would pay for these imports
-    from litefs_django._litefs.config.settings import AlertsConfig
+    from litefs_django.conf.settings import AlertsConfig
     from litefs_django.deploy.common.configuration import DeploySettings
     from litefs_django.deploy.project.loading import LoadedSettings
     from litefs_django.deploy.project.project import Project

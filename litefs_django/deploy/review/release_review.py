@@ -6,8 +6,6 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from litefs_django._litefs.system.json_records import field_values, from_json
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
@@ -21,6 +19,8 @@ from litefs_django.deploy.review.fixes import check_needs
 from litefs_django.deploy.review.queue_checks import missing_commands
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
 from litefs_django.deploy.review.written_checks import check_foreign
+from litefs_django.system.json_records import field_values, from_json
+from litefs_django.system.threads import run_in_thread
 
 
 @release_checks.register

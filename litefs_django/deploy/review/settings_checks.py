@@ -10,9 +10,8 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django import conf
-from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.local_data_scan import match_local_server
+from litefs_django.conf import site_conf
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.fix import adding
 from litefs_django.deploy.packing.import_paths import is_in_project
@@ -24,6 +23,7 @@ from litefs_django.deploy.review.file_checks import including
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
 from litefs_django.deploy.review.written_checks import as_lost_queue, huey_class
+from litefs_django.system.paths import exists
 
 _COMPARED = ("DATABASES", "STORAGES", "LITEFS", "WAGTAILDOCS_SERVE_METHOD", *node_settings.HTTPS)
 # The places, as `_differences` spells them, whose values node_settings.py replaces in each deployment.
@@ -250,7 +250,7 @@ def _lost_engines(release: CopiedRelease) -> list[str]:
         alias
         for alias in replaced_engines()
         if own.get(alias, {}).get("ENGINE") == settings.DATABASES[alias]["ENGINE"]
-        if used.get(alias, {}).get("ENGINE") == conf.ENGINE
+        if used.get(alias, {}).get("ENGINE") == site_conf.ENGINE
     ]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from django.conf import global_settings
 from django.utils.version import get_version_tuple
 
-from litefs_django._litefs.config.directories import has_only_data
+from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.common.fix import Fix, adding

@@ -9,7 +9,6 @@ from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
 
-from litefs_django._litefs.install.extras import pip_command
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, ProviderError, UnsuitableProvider
@@ -24,6 +23,7 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.records.files import VARIABLE_PREFIX, Config
 from litefs_django.deploy.records.plan import Record, Verdict, type_of
 from litefs_django.deploy.records.request import Job, Listing, request
+from litefs_django.system.extras import pip_command
 
 
 class DnsSetup:

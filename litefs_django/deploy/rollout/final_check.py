@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import time
 
-from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health
@@ -20,6 +17,9 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import written_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.installing import read_stored
+from litefs_django.health.rules import Rule
+from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 
 _SETTLE_TIME = 10.0  # seconds
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready

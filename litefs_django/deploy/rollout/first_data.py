@@ -11,8 +11,6 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.common.development_data import copy_database, local_databases, local_uploads
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.console import Console
@@ -23,6 +21,8 @@ from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.packing.release import Release
 from litefs_django.directories.publishing import is_static_file
+from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
+from litefs_django.system.paths import exists
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,6 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from litefs_django._litefs.install import binary
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -19,6 +18,7 @@ from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.machine_list import copy_without_machines
 from litefs_django.deploy.packing.release import Release
+from litefs_django.litefs.install import binary
 
 CADDY_REPAIR = Path(__file__).parents[1] / "as_root/caddy_repair.py"
 FIREWALL = Path(__file__).parents[1] / "as_root/litefs-firewall@.service"

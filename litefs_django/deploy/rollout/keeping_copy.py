@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.trying import Migrations
+from litefs_django.system.threads import run_in_thread
 
 
 def rehearse_with_copy(

@@ -9,9 +9,9 @@ import json
 import shlex
 from typing import Any
 
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.db.moments import format_moment
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data.moments import format_moment
+from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError

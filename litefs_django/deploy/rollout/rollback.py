@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import DEPLOY, Intent
 from litefs_django.deploy.console import Console
@@ -25,6 +24,7 @@ from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
+from litefs_django.system.json_records import from_json
 
 _EDITS_ARE_SKIPPED = "A deploy skips an applied migration even if you edit it, so put a correction into a new one."
 

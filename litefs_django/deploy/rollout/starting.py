@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
+from litefs_django.system.waiting import wait_for
 
 _ELECTION_TIMEOUT = 120.0  # seconds
 _START_TIMEOUT = 30.0

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.visit import Response, page_problem
 from litefs_django.deploy.console import Console
@@ -18,6 +17,7 @@ from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import holding, primary_and_replicas
 from litefs_django.deploy.rollout.starting import await_server
+from litefs_django.system.waiting import wait_for
 
 _READY_TIMEOUT = 60.0  # seconds
 _MEMBER_TIMEOUT = 120.0

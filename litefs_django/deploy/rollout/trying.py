@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from litefs_django._litefs.config.settings import DEFAULT_FORWARDING_TIMEOUT
-from litefs_django._litefs.system.json_records import from_json
+from litefs_django.conf.settings import DEFAULT_FORWARDING_TIMEOUT
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -20,6 +19,7 @@ from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import serves_reads
 from litefs_django.deploy.rollout.switching import can_forward_page
+from litefs_django.system.json_records import from_json
 
 _MARGIN = 2  # an estimate can be wrong by this factor
 _LOCK_TIMEOUT = DEFAULT_FORWARDING_TIMEOUT / 2  # seconds; the default of "timeout" in db/backends/sqlite3/base.py

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -16,6 +15,7 @@ from litefs_django.deploy.rollout.holding import holding, wait_for_replication
 from litefs_django.deploy.rollout.keeping_copy import note_copy, warn_of_missing_copy
 from litefs_django.deploy.rollout.moving_uploads import check_uploads, without_page
 from litefs_django.deploy.rollout.trying import Rehearsal, page_arguments, report_rehearsal
+from litefs_django.system.json_records import from_json
 
 _COPIES = 2  # the old release's export, and the one that the rehearsal migrates
 

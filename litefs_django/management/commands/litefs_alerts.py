@@ -14,18 +14,18 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.alerts import times
-from litefs_django._litefs.alerts.heartbeat import request_heartbeat, timeout_error
-from litefs_django._litefs.alerts.message import one_line
-from litefs_django._litefs.alerts.watch_config import MESSAGES
-from litefs_django._litefs.config.settings import AlertsConfig
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.management.base import LiteFSCommand, require_supervised_settings
-from litefs_django.monitoring import alert_channels
-from litefs_django.monitoring.alert_channels import SendResult
+from litefs_django.alerts import channels, times
+from litefs_django.alerts.channels import SendResult
+from litefs_django.alerts.heartbeat import request_heartbeat, timeout_error
+from litefs_django.alerts.message import one_line
+from litefs_django.alerts.watch_config import MESSAGES
+from litefs_django.cluster.peers.control import ask
+from litefs_django.conf.required import require_supervised_settings
+from litefs_django.conf.settings import AlertsConfig
+from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
+from litefs_django.management.base import LiteFSCommand
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.threads import run_in_thread
 
 _Sender = Callable[[], SendResult]
 
@@ -48,7 +48,7 @@ class Command(LiteFSCommand):
         else:
             messages = json.loads(os.environ[MESSAGES])
         failed = []
-        with alert_channels.without_logging():
+        with channels.without_logging():
             senders = {channel: _make_sender(alerts, channel, *message) for channel, message in messages.items()}
             url = alerts.heartbeat_url
             if test and url:
@@ -75,12 +75,12 @@ def _advice(channel: str, result: SendResult) -> str:
     """Return what the user should still check after a test, or ""."""
     if channel == HEARTBEAT_CHANNEL and not result.error:
         return "Check that the service shows this heartbeat. Some services, such as Cronitor, also accept a wrong URL."
-    if channel != "MAIL_ADMINS" or alert_channels.mail_problem():
+    if channel != "MAIL_ADMINS" or channels.mail_problem():
         return ""
-    doubt = alert_channels.mail_doubt()
+    doubt = channels.mail_doubt()
     lines = [f"The mail may not arrive: {doubt}."] if doubt else []
     if result.error and not result.is_smtp_rejection:
-        lines.append(f"If the mail server is unreachable, check its port. {alert_channels.BLOCKED_PORTS}")
+        lines.append(f"If the mail server is unreachable, check its port. {channels.BLOCKED_PORTS}")
     return "\n".join(lines)
 
 
@@ -88,12 +88,12 @@ def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) ->
     """Return a function that sends the message to one channel."""
     if channel not in alerts.channels:
         return lambda: SendResult("it is no longer in the settings, so restart litefs_run")
-    subject = f"{alerts.site or one_line(alert_channels.default_site_name())}: {subject}"
+    subject = f"{alerts.site or one_line(channels.default_site_name())}: {subject}"
     command = "litefs_deploy status" if hasattr(settings, "LITEFS_DEPLOY") else "litefs_status"
     body = f"For the current state, run: python manage.py {command}\n{body}"
     if url := alerts.channels[channel]:
-        return partial(alert_channels.send_to_service, alert_channels.load_service(url), subject, body)
-    return partial(alert_channels.send_mail, subject, body)
+        return partial(channels.send_to_service, channels.load_service(url), subject, body)
+    return partial(channels.send_mail, subject, body)
 
 
 def _send_all(senders: Mapping[str, _Sender]) -> Iterator[tuple[str, SendResult]]:

@@ -8,27 +8,29 @@ from typing import TYPE_CHECKING
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django import conf
-from litefs_django._litefs.backup import status_file
-from litefs_django._litefs.backup.errors import DamagedBackup, LateFile, NotInBackup
-from litefs_django._litefs.backup.node_record import NodeRecord, Permit
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.config.validators import database_name_problem
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.databases.page_checksums import EMPTY
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.transaction_files import last_positions
-from litefs_django._litefs.system.waiting import wait_for
-from litefs_django.db.command_output import format_size
-from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.db.moments import format_moment
-from litefs_django.db.restoring import offering_moments, open_store
+from litefs_django.backup import status_file
+from litefs_django.backup.errors import DamagedBackup, LateFile, NotInBackup
+from litefs_django.backup.node_record import NodeRecord, Permit
+from litefs_django.backup.opening import open_store
+from litefs_django.conf import site_conf
+from litefs_django.conf.required import require_supervised_settings
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.conf.validators import database_name_problem
+from litefs_django.data.moments import format_moment
+from litefs_django.data.restoring import offering_moments
+from litefs_django.db.used_ids import MAY_BE_REUSED
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.litefs.page_checksums import EMPTY
+from litefs_django.litefs.positions import Position
+from litefs_django.litefs.transaction_files import last_positions
 from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url
-from litefs_django.management.base import LiteFSCommand, command_errors, require_supervised_settings
+from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.system.formatting import format_size
+from litefs_django.system.waiting import wait_for
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.backup.overview import RestorableRange
-    from litefs_django._litefs.backup.store import BackupStore
+    from litefs_django.backup.overview import RestorableRange
+    from litefs_django.backup.store import BackupStore
 
 _TAKEOVER_TIMEOUT = 120.0  # seconds
 
@@ -75,9 +77,9 @@ class Command(LiteFSCommand):
     def _show(self, store: BackupStore, file: str, *, verify: bool) -> str:
         """Print the backup of one database. Return its problem, or ""."""
         # These need packages that only sites with a backup have.
-        from litefs_django._litefs.backup import overview
-        from litefs_django._litefs.backup.catalog import Catalog
-        from litefs_django._litefs.backup.restore import prove
+        from litefs_django.backup import overview
+        from litefs_django.backup.catalog import Catalog
+        from litefs_django.backup.restore import prove
 
         catalog = Catalog(store)
         if verify:
@@ -140,9 +142,9 @@ class Command(LiteFSCommand):
 
     def _grant_and_wait(self, settings: LiteFSSettings, url: str, files: list[str]) -> None:
         """Give the backup process a permit for each database, and wait until it has used them."""
-        from litefs_django._litefs.backup.cluster_memory import place_of
-        from litefs_django._litefs.backup.records import read_mark
-        from litefs_django._litefs.backup.store import BackupStore, database_url
+        from litefs_django.backup.cluster_memory import place_of
+        from litefs_django.backup.records import read_mark
+        from litefs_django.backup.store import BackupStore, database_url
 
         granted: dict[str, NodeRecord] = {}
         try:
@@ -175,7 +177,7 @@ def _wait_until_used(record: NodeRecord) -> bool:
 def _local_positions() -> dict[str, Position]:
     """Return the positions of this node's databases that a backup can store; none on another computer."""
     try:
-        found = last_positions(conf.read().data_path) if conf.is_enabled() else {}
+        found = last_positions(site_conf.read().data_path) if site_conf.is_enabled() else {}
     except PermissionError:  # another user runs litefs_run
         return {}
     return {name: found[name] for name in sorted(found) if not database_name_problem(name)}
@@ -183,7 +185,7 @@ def _local_positions() -> dict[str, Position]:
 
 def _all_files(url: str, *, is_own: bool) -> list[str]:
     """Return the databases that the backup has, or should have. `is_own` is True if this node writes to `url`."""
-    from litefs_django._litefs.backup.discovery import find_added
+    from litefs_django.backup.discovery import find_added
 
     configured = database_names().values()
     local = [name for name, position in _local_positions().items() if not position.is_deletion] if is_own else []

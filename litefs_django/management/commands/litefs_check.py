@@ -13,16 +13,17 @@ from textwrap import indent
 from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
 from django.core.management.base import CommandParser
 
-from litefs_django import conf
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import Finding, Level
-from litefs_django._litefs.health.deploy_commands import TEST_ALERTS, with_command
-from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_disabled_node, check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
 from litefs_django.checks.setups import Setup, current_setup
-from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message, find_manage_py
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.required import disabled_hint, disabled_message
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.health.deploy_commands import TEST_ALERTS, with_command
+from litefs_django.health.status.results import Finding, Level
+from litefs_django.litefs.install import binary
+from litefs_django.management.base import LiteFSCommand, find_manage_py
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 # The system checks of each subject have the tag "litefs_" and its name.
@@ -76,7 +77,7 @@ def _site_findings() -> list[Finding]:
     has_deploy_settings = os.path.exists("litefs_settings.py")
     is_for_deploy = has_deploy_settings or current_setup() is Setup.BEFORE_DEPLOY
     # The deploy's checks need the checkout, and their isolation needs Unix.
-    if not is_for_deploy or conf.is_enabled() or sys.platform == "win32":
+    if not is_for_deploy or site_conf.is_enabled() or sys.platform == "win32":
         return _as_findings("site", local_data_warnings())
     from litefs_django.deploy.review.checkout import review_checkout
 
@@ -90,7 +91,7 @@ def _site_findings() -> list[Finding]:
 
 
 def _findings() -> Iterator[Finding]:
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         yield from _findings_while_disabled()
         return
     refuse_litefs_on_windows()
@@ -105,14 +106,14 @@ def _findings() -> Iterator[Finding]:
         yield from problems
         if subject == "settings" and check_settings():  # all other checks need valid settings
             return
-        summary = "" if problems else _summary_if_ok(subject, conf.read())
+        summary = "" if problems else _summary_if_ok(subject, site_conf.read())
         if summary:
             yield Finding("ok", subject, summary)
     if sys.platform == "linux":
-        from litefs_django._litefs.diagnosis.checkup import check_up
-        from litefs_django.management.missing_migrations import check_migrations
+        from litefs_django.checks.running.checkup import check_up
+        from litefs_django.migrating.missing import check_migrations
 
-        findings = list(check_up(conf.read()))
+        findings = list(check_up(site_conf.read()))
         if any((found.subject, found.level) == ("mount", "ok") for found in findings):
             findings += check_migrations()
         # Only a replica on a site's own LiteFS has this finding.
@@ -125,11 +126,11 @@ def _findings() -> Iterator[Finding]:
 
 def _refusals() -> list[CheckMessage]:
     """Return the errors with which litefs_run would refuse this node, although they are no errors of `check`."""
-    if sys.platform != "linux" or check_settings() or is_own_litefs(conf.read()):
+    if sys.platform != "linux" or check_settings() or is_own_litefs(site_conf.read()):
         return []
     from litefs_django.checks.starting import refusals
 
-    return list(refusals(conf.read(), restores=conf.read().backup is not None))
+    return list(refusals(site_conf.read(), restores=site_conf.read().backup is not None))
 
 
 def _findings_while_disabled() -> Iterator[Finding]:

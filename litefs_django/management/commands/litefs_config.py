@@ -7,10 +7,11 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.config.generate import ConfigGenerator
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.system.paths import exists
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.conf.generate import ConfigGenerator
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.required import require_settings
+from litefs_django.management.base import LiteFSCommand
+from litefs_django.system.paths import exists
 
 
 class Command(LiteFSCommand):

@@ -13,22 +13,23 @@ from typing import NamedTuple
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django import conf, node
-from litefs_django._litefs.config.directories import visited_paths
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.transaction_files import LtxFiles, apply_transactions
-from litefs_django._litefs.databases.wal import leave_wal_mode
-from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.waiting import wait_for
+from litefs_django import node
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.directories import visited_paths
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data import copying
+from litefs_django.data.copying import CopyError, Snapshot, begin_snapshot
+from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.command_output import format_size
-from litefs_django.management import copying
+from litefs_django.litefs.positions import Position
+from litefs_django.litefs.transaction_files import LtxFiles, apply_transactions
+from litefs_django.litefs.wal import leave_wal_mode
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
-from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
-from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.system.atomic_file import AtomicFile
+from litefs_django.system.formatting import format_size
+from litefs_django.system.paths import exists
+from litefs_django.system.waiting import wait_for
 
 _CHUNK = 1 << 20  # bytes
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
@@ -180,7 +181,7 @@ def _copy_replicas(paths: Mapping[DatabaseWrapper, Path], progress: Interruptibl
             return None
         begins[database] = begin
     moment = time.time()
-    on_primary = peers_from_settings(conf.read()).client(primary.name).positions()
+    on_primary = peers_from_settings(site_conf.read()).client(primary.name).positions()
     ends = {}
     for database, path in paths.items():
         name = database.database_file.path.name

@@ -95,7 +95,7 @@ class Command(BaseCommand):
                 actions.import_files(directory, options["into"])
 
     def _restore(self, paths: list[str], at: str, verbosity: int) -> None:
-        from litefs_django.management import restored_files  # needs Linux
+        from litefs_django.data import restored_files  # needs Linux
 
         def report(line: str) -> None:
             if verbosity > 0:

@@ -13,22 +13,22 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.sqlite_header import SQLITE_MAGIC
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.paths import exists
+from litefs_django.data import copying, replacing
+from litefs_django.data.copying import CopyError, Snapshot, begin_snapshot
+from litefs_django.data.progress import InterruptibleProgress
+from litefs_django.data.wal_buffer import WalBuffer
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend
-from litefs_django.db.command_output import format_size
-from litefs_django.db.handed_out import MAY_BE_REUSED, upload_names
-from litefs_django.db.handed_out.carrying import carry_over
+from litefs_django.db.used_ids import MAY_BE_REUSED, upload_names
+from litefs_django.db.used_ids.carrying import carry_over
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management import copying, replacing
+from litefs_django.litefs.positions import Position
+from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
-from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
-from litefs_django.management.progress import InterruptibleProgress
-from litefs_django.management.wal_buffer import WalBuffer
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.formatting import format_size
+from litefs_django.system.paths import exists
 
 # An import needs this many times the size of FILE: for the checked copy, and LiteFS's WAL, LTX file and database.
 _COPIES = 4

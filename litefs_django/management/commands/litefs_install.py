@@ -5,17 +5,18 @@ from __future__ import annotations
 import os
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django import conf
-from litefs_django._litefs.errors import SettingsError
-from litefs_django._litefs.install import binary, build, requirements
-from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message
+from litefs_django.conf import site_conf
+from litefs_django.conf.required import disabled_hint, disabled_message
+from litefs_django.litefs.install import binary, build, requirements
+from litefs_django.management.base import LiteFSCommand
+from litefs_django.system.errors import SettingsError
 
 
 class Command(LiteFSCommand):
     help = f"Find or build LiteFS {binary.VERSION}, and list what else this machine lacks to run it."
 
     def handle(self, **options: object) -> None:
-        if not conf.is_enabled():
+        if not site_conf.is_enabled():
             self.stderr.write(self.style.WARNING(f"{disabled_message()} {disabled_hint()}"))
         configured, allow_other = self._read_settings()
         path = build.find_or_build(configured, self.log)
@@ -28,7 +29,7 @@ class Command(LiteFSCommand):
     def _read_settings(self) -> tuple[str | None, bool]:
         """Return BINARY and ALLOW_OTHER, or their defaults if LITEFS is invalid, as it may be in an image build."""
         try:
-            settings = conf.read()
+            settings = site_conf.read()
         except SettingsError as error:
             warning = f'LITEFS is invalid, ignoring LITEFS["BINARY"] and LITEFS["ALLOW_OTHER"]:\n{error}'
             self.stderr.write(self.style.WARNING(warning))

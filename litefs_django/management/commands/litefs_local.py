@@ -9,13 +9,13 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local.nodes import answers
 from litefs_django.deploy.local.workspace import NAMES, Workspace
 from litefs_django.management.base import LiteFSCommand, find_manage_py
+from litefs_django.system.errors import LiteFSError
+from litefs_django.system.waiting import wait_for
 
 _LIVENESS = "/litefs/liveness"
 _TIMEOUT = 30.0  # seconds for a node to start, or to become the primary

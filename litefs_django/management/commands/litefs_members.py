@@ -5,9 +5,10 @@ from __future__ import annotations
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.health.supervisor_status import ask_own_status
-from litefs_django._litefs.peers.control import ask
-from litefs_django.management.base import LiteFSCommand, require_supervised_settings
+from litefs_django.cluster.peers.control import ask
+from litefs_django.conf.required import require_supervised_settings
+from litefs_django.health.supervisor_status import ask_own_status
+from litefs_django.management.base import LiteFSCommand
 
 # Seconds; longer than litefs_run waits for a change.
 _TIMEOUT = 15.0

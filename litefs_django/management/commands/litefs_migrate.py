@@ -15,32 +15,32 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, OperationalError, connections
 
-from litefs_django import conf
 from litefs_django import node as nodes
-from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litefs, mount_of
-from litefs_django._litefs.config.settings import ClusterConfig
-from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
-from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask
-from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.system.supervised import is_supervised
+from litefs_django.cluster.peers.control import PROMOTE_TIMEOUT, ask
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import ONLY_THIS_NODE, is_own_litefs, mount_of
+from litefs_django.conf.settings import ClusterConfig
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.evidence import Evidence, describe_doubt
-from litefs_django.db.migrating import progress
+from litefs_django.db.confirmed_reads import Evidence, describe_doubt
+from litefs_django.ipc.supervised import is_supervised
 from litefs_django.management.base import LiteFSCommand, command_errors
-from litefs_django.management.missing_migrations import SYNC_TIMEOUT, LocalDatabase, compare_node, describe_missing
-from litefs_django.management.resumable_migrate import (
+from litefs_django.management.windows import refuse_litefs_on_windows
+from litefs_django.migrating import progress
+from litefs_django.migrating.missing import SYNC_TIMEOUT, LocalDatabase, compare_node, describe_missing
+from litefs_django.migrating.resumable import (
     Failure,
     create_command,
     delete_failures,
     record_failure,
     recorded_failures,
 )
-from litefs_django.management.windows import refuse_litefs_on_windows
+from litefs_django.system.errors import LiteFSApiError, MountError, SupervisorError
 
 if sys.platform != "win32":  # there, the command runs only without LiteFS
-    from litefs_django._litefs.system.file_lock import migration_lock_path
     from litefs_django.db.backends.sqlite3.database_file import Role
     from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
+    from litefs_django.system.file_lock import migration_lock_path
 
 # Seconds between two attempts. The first pauses are short, because writes may wait for a small migration.
 _FIRST_PAUSE = 0.05
@@ -94,19 +94,19 @@ class Command(LiteFSCommand):
         self._stderr = options.get("stderr")
         aliases = _ordered_aliases()
         if not aliases:
-            raise CommandError(f"No database in DATABASES has the ENGINE {conf.ENGINE!r}.")
+            raise CommandError(f"No database in DATABASES has the ENGINE {site_conf.ENGINE!r}.")
         if record:
             if check:
                 raise CommandError("--check changes nothing, so it cannot be combined with --record.")
             self._record(*map(str, record))
             return
-        if not conf.is_enabled():
+        if not site_conf.is_enabled():
             for alias in aliases:
                 self._call_migrate(alias, "migrate" if check else create_command(), check_unapplied=check)
                 if not check:
                     delete_failures(connections[alias])
             return
-        settings = conf.read()
+        settings = site_conf.read()
         mount_of(settings).check_access()
         if check:
             self._check([cast(DatabaseWrapper, connections[alias]) for alias in aliases], settings.cluster)
@@ -121,12 +121,12 @@ class Command(LiteFSCommand):
         This does not migrate, because this release may lack the migration, or have another version of it.
         """
         match = re.fullmatch(r"(.+)/([^/]+)/([0-9a-f]{12}|undone)", id)
-        if match is None or match[1] not in conf.databases() or not count.isdecimal():
+        if match is None or match[1] not in site_conf.databases() or not count.isdecimal():
             raise CommandError(f"--record {id} {count}: copy the ID from the error, and give a number of operations.")
         alias, name, digest = match.groups()
         database = cast(DatabaseWrapper, connections[alias])
         with command_errors("Nothing was recorded."), ExitStack() as stack:
-            if conf.is_enabled():
+            if site_conf.is_enabled():
                 lock = stack.enter_context(closing(open_lock(database.database_file, migration_lock_path)))
                 if not lock.acquire(_RECORD_TIMEOUT):
                     raise CommandError(f"Another process is migrating database {alias!r}. Wait until it has ended.")
@@ -169,7 +169,7 @@ class Command(LiteFSCommand):
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures).message}")
-        where = "" if self._needs_evidence() and not is_own_litefs(conf.get_settings()) else " on this node"
+        where = "" if self._needs_evidence() and not is_own_litefs(site_conf.get_settings()) else " on this node"
         self.log(f"Database {alias!r} has all migrations{where}.")
 
     def _needs_evidence(self) -> bool:
@@ -181,9 +181,9 @@ class Command(LiteFSCommand):
 
     def _try_to_promote(self, alias: str) -> bool:
         """Ask for the primary role if waiting is useless. Return True after an attempt."""
-        from litefs_django._litefs.health.supervisor_status import ask_status  # slow, and rarely needed
+        from litefs_django.health.supervisor_status import ask_status  # slow, and rarely needed
 
-        settings = conf.read()
+        settings = site_conf.read()
         primary = nodes.primary()
         if primary is None or primary.name == settings.cluster.this_name:
             return False
@@ -280,7 +280,7 @@ class Command(LiteFSCommand):
                 position = file.mount.position(file.path.name)
                 local.append(LocalDatabase(file.path.name, position.txid if position else 0, bool(reason)))
         unreachable = []
-        peers = peers_from_settings(conf.get_settings())
+        peers = peers_from_settings(site_conf.get_settings())
         for node in cluster.others:
             try:
                 problems += compare_node(node.name, peers, local)
@@ -291,7 +291,7 @@ class Command(LiteFSCommand):
             self.stdout.write(line)
         if problems:
             sys.exit(1)
-        if is_own_litefs(conf.get_settings()):
+        if is_own_litefs(site_conf.get_settings()):
             self.log(f"This node has all migrations. {ONLY_THIS_NODE}")
             return
         exceptions = f" ({', '.join(unreachable)} not checked)" if unreachable else ""
@@ -315,7 +315,7 @@ class _WaitingLog:
 
 def _ordered_aliases() -> list[str]:
     """Return the databases on LiteFS. That of the uploads is first, because any migration may store a file."""
-    aliases = list(conf.databases())
+    aliases = list(site_conf.databases())
     if "litefs_django.files.router.FilesRouter" in django_settings.DATABASE_ROUTERS:
         aliases.sort(key=lambda alias: alias != "files")
     return aliases

@@ -13,14 +13,15 @@ from pathlib import Path
 from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.own_litefs import is_own_litefs
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django.db.evidence import confirmed_reads
+from litefs_django import node
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.jobs.cron import JobStart
+from litefs_django.jobs.cron_timer import Timer
+from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.management.base import LiteFSCommand
-from litefs_django.management.job_start import JobStart
-from litefs_django.management.job_timer import Timer
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 _ANSWER_TIMEOUT = 1.0  # seconds
@@ -52,7 +53,7 @@ class Command(LiteFSCommand):
             if self._must_run([name, *arguments], timer, running):
                 if timer:
                     timer.record_start()
-                with confirmed_reads(conf.databases()):
+                with confirmed_reads(site_conf.databases()):
                     _run(name, arguments)
 
     def _must_run(self, command: list[str], timer: Timer | None, running: ExitStack) -> bool:
@@ -86,9 +87,9 @@ class Command(LiteFSCommand):
 
 
 def _may_become_primary() -> bool:
-    if not conf.is_enabled():
+    if not site_conf.is_enabled():
         return False
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     cluster = settings.cluster
     if is_own_litefs(settings):
         # Only the site's litefs.yml has this fact. A LiteFS that does not answer may be restarting.
@@ -99,12 +100,12 @@ def _may_become_primary() -> bool:
 
 def _counted(name: str) -> AbstractContextManager[bool]:
     """Return the context in which a planned change of the primary waits for the job."""
-    from litefs_django._litefs.unfinished_requests import Kind  # needs Linux
-    from litefs_django._litefs.unfinished_tasks import counted_as
+    from litefs_django.ipc.unfinished_requests import Kind  # needs Linux
+    from litefs_django.ipc.unfinished_tasks import counted_as
 
     if name == "litefs_promote":  # it would wait for itself
         return nullcontext(True)
-    return counted_as(Kind.JOB, conf.get_settings().run_path)
+    return counted_as(Kind.JOB, site_conf.get_settings().run_path)
 
 
 def _run(name: str, arguments: list[str]) -> None:
@@ -120,7 +121,7 @@ def _is_primary(command: str) -> bool:
     """Return True if this node is the primary or LiteFS is disabled. Raise CommandError if no primary is known."""
     status = node.status()
     if status is None:
-        return all(_is_mount_primary(command, path) for path in conf.unguarded_files().values())
+        return all(_is_mount_primary(command, path) for path in site_conf.unguarded_files().values())
     if status.error:
         raise CommandError(f"{command} did not run on node {status.name!r}: {status.error}")
     if status.role == "replica" and node.primary() is None:

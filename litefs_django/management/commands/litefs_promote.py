@@ -9,10 +9,11 @@ from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django import node as nodes
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
-from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_supervised_settings
+from litefs_django.conf.required import require_supervised_settings
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.db.used_ids import MAY_BE_REUSED
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm
+from litefs_django.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 
 
 class Command(LiteFSCommand):
@@ -45,7 +46,7 @@ def _check_loss(settings: LiteFSSettings, name: str, log: Callable[[str], None],
     """Raise CommandError if the data that only other nodes have cannot be given up, or the user does not agree."""
     if settings.cluster.primary not in (None, name):
         raise CommandError(HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=settings.cluster.primary, name=name))
-    from litefs_django._litefs.diagnosis.status import cluster_status  # only on Linux
+    from litefs_django.health.status.collecting import cluster_status  # only on Linux
 
     status = cluster_status(settings)
     by_name = {node.name: node for node in status.nodes}

@@ -1,7 +1,7 @@
 """`manage.py litefs_recover`: fill a cluster without data from the backup. `litefs_run --restore` runs it on each node.
 
 Only the primary restores. The other nodes wait, and continue the work if they become the primary. The order of the
-databases is explained in _litefs/backup/DESIGN.md, "Added databases".
+databases is explained in backup/DESIGN.md, "Added databases".
 """
 
 from __future__ import annotations
@@ -20,27 +20,29 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.backup.errors import BackupError, NotInBackup
-from litefs_django._litefs.backup.node_record import NodeRecord, Permit
-from litefs_django._litefs.config.directories import read_cluster_id
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE, LiteFSSettings
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.atomic_file import AtomicFile, write_atomically
-from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.supervised import is_supervised
+from litefs_django.backup.errors import BackupError, NotInBackup
+from litefs_django.backup.node_record import NodeRecord, Permit
+from litefs_django.backup.opening import open_store
+from litefs_django.conf.directories import read_cluster_id
+from litefs_django.conf.required import require_settings
+from litefs_django.conf.settings import DIRECTORIES_DATABASE, LiteFSSettings
+from litefs_django.data import copying
+from litefs_django.data.moments import format_moment, parse_moment
+from litefs_django.data.restoring import local_page_count, offering_moments
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.evidence import Evidence, describe_doubt
-from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.confirmed_reads import Evidence, describe_doubt
 from litefs_django.db.log import logger
-from litefs_django.db.moments import format_moment, parse_moment
-from litefs_django.db.restoring import local_page_count, offering_moments, open_store
-from litefs_django.management import copying
+from litefs_django.db.used_ids import MAY_BE_REUSED
+from litefs_django.ipc.supervised import is_supervised
+from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.management.backup_options import database_names, find_url
-from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
+from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.system.atomic_file import AtomicFile, write_atomically
+from litefs_django.system.errors import MountError
+from litefs_django.system.paths import exists
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.backup.catalog import Catalog
+    from litefs_django.backup.catalog import Catalog
 
 _FILES = DIRECTORIES_DATABASE.name  # the database of the shared directories
 _EMPTY_SIZE = 1  # pages of a database without tables
@@ -97,7 +99,7 @@ class Command(LiteFSCommand):
         The `_claim` methods check a backup, and grant this node a permit to continue it. Permits remain after an error.
         """
         # This needs packages that only sites with a backup have.
-        from litefs_django._litefs.backup.discovery import find_added
+        from litefs_django.backup.discovery import find_added
 
         found = find_added(self._url, self._configured)
         pending = [file for file in found if not self._is_done(file)]
@@ -123,8 +125,8 @@ class Command(LiteFSCommand):
 
     def _claim_added_backups(self, files: list[str]) -> dict[str, str]:
         """Let this node continue these backups. Map each file to the reason why it has nothing to restore, or ""."""
-        from litefs_django._litefs.backup.discovery import why_absent
-        from litefs_django._litefs.backup.store import in_parallel
+        from litefs_django.backup.discovery import why_absent
+        from litefs_django.backup.store import in_parallel
 
         def claim(file: str) -> str:
             with _errors_of(file):
@@ -137,7 +139,7 @@ class Command(LiteFSCommand):
 
         Raise NotInBackup if one lacks the moment.
         """
-        from litefs_django._litefs.backup.plan import plan
+        from litefs_django.backup.plan import plan
 
         has_rows = False
         for file in self._configured:
@@ -148,8 +150,8 @@ class Command(LiteFSCommand):
 
     def _find_pending_files(self) -> Catalog | None:
         """Return the shared directories' backup if another cluster may have written it, and it is not restored."""
-        from litefs_django._litefs.backup.catalog import Catalog
-        from litefs_django._litefs.backup.discovery import why_absent
+        from litefs_django.backup.catalog import Catalog
+        from litefs_django.backup.discovery import why_absent
 
         catalog = Catalog(open_store(self._url, _FILES))
         if catalog.mark is None or catalog.mark.cluster == (read_cluster_id(self._settings.data_path) or ""):
@@ -221,7 +223,7 @@ class Command(LiteFSCommand):
 
     def _open_and_grant(self, file: str) -> Catalog:
         """Return a database's backup, and let this node continue it."""
-        from litefs_django._litefs.backup.catalog import Catalog
+        from litefs_django.backup.catalog import Catalog
 
         catalog = Catalog(open_store(self._url, file))
         self._grant(file, catalog)
@@ -235,7 +237,7 @@ class Command(LiteFSCommand):
 
     def _claim_backup(self, file: str) -> bool:
         """Let this node continue a database's backup. Return False if the newest state is wanted, and there is none."""
-        from litefs_django._litefs.backup.plan import plan
+        from litefs_django.backup.plan import plan
 
         try:
             catalog = self._open_and_grant(file)
@@ -267,8 +269,8 @@ class Command(LiteFSCommand):
 
     def _restore(self, database: DatabaseWrapper, *, replaces: bool = False) -> bool:
         """Import the backup, over existing tables only with `replaces`. Return True if the import has succeeded."""
-        from litefs_django._litefs.backup.litestream_format import SECOND
-        from litefs_django._litefs.backup.restore import restore
+        from litefs_django.backup.litestream_format import SECOND
+        from litefs_django.backup.restore import restore
 
         file = database.database_file.path.name
         self.log(f"Restoring {file} from {self._url}.")
@@ -301,7 +303,7 @@ class Command(LiteFSCommand):
         return True
 
     def _carry_over_newest(self, file: str, copy: Path) -> None:
-        from litefs_django.db.handed_out.from_backup import carry_over_newest
+        from litefs_django.db.used_ids.from_backup import carry_over_newest
 
         scratch = self._settings.data_path / f"{file}-newest"
         with self.progress() as progress:

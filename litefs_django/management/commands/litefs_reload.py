@@ -12,9 +12,10 @@ from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.peers.control import ask
 from litefs_django.checks.starting import secret_key_hashes
-from litefs_django.management.base import LiteFSCommand, require_supervised_settings
+from litefs_django.cluster.peers.control import ask
+from litefs_django.conf.required import require_supervised_settings
+from litefs_django.management.base import LiteFSCommand
 
 _TIMEOUT = 10.0  # seconds
 

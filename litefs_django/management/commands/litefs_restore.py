@@ -10,13 +10,14 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django.db.moments import parse_moment
-from litefs_django.db.restoring import describe_restored, offering_moments, open_store
+from litefs_django.backup.opening import open_store
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data.copying import find_side_file
+from litefs_django.data.moments import parse_moment
+from litefs_django.data.restoring import describe_restored, offering_moments
 from litefs_django.management.backup_options import add_url_argument, find_file, find_url
 from litefs_django.management.base import LiteFSCommand, command_errors
-from litefs_django.management.copying import find_side_file
+from litefs_django.system.atomic_file import AtomicFile
 
 
 class Command(LiteFSCommand):
@@ -40,7 +41,7 @@ class Command(LiteFSCommand):
         moment = parse_moment(at).timestamp() if at is not None else None
         base = find_url(url)
         # This needs packages that only sites with a backup have.
-        from litefs_django._litefs.backup.restore import restore
+        from litefs_django.backup.restore import restore
 
         file = find_file(name)
         output = Path(output)

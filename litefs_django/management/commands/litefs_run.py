@@ -12,19 +12,20 @@ from typing import Any, NoReturn
 from django.core.checks import run_checks
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SettingsError
-from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
 from litefs_django.checks.caches_sessions_uploads import check_uploads
 from litefs_django.checks.configuration import refuse_disabled_node
 from litefs_django.checks.forwarding import check_encryption
 from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.checks.starting import refusals, secret_key_hashes
-from litefs_django.db.moments import parse_moment
-from litefs_django.management.base import LiteFSCommand, disabled_message
+from litefs_django.conf import site_conf
+from litefs_django.conf.required import disabled_message
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.data.moments import parse_moment
+from litefs_django.ipc import supervised
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.windows import refuse_litefs_on_windows
+from litefs_django.system.errors import SettingsError
 
 _NEWEST = "newest"
 
@@ -96,7 +97,7 @@ class Command(LiteFSCommand):
                 'The command to run is missing. Example: "manage.py litefs_run -- gunicorn mysite.wsgi".', returncode=2
             )
         migration = _manage(options, "litefs_migrate", "--promote") if migrate else ()
-        if not conf.is_enabled():
+        if not site_conf.is_enabled():
             refuse_disabled_node()
             if witness:
                 raise CommandError('--witness needs LiteFS, and LITEFS["ENABLED"] is False.')
@@ -108,11 +109,11 @@ class Command(LiteFSCommand):
         refuse_litefs_on_windows()
         if sys.platform != "linux":
             raise CommandError('LiteFS runs on Linux only. To develop without it set LITEFS["ENABLED"] to False.')
-        from litefs_django._litefs.start.launch import become_supervisor, prepare, prepare_witness
-        from litefs_django._litefs.supervisor.processes.secret_keys import write_hashes
+        from litefs_django.supervisor.processes.secret_keys import write_hashes
+        from litefs_django.supervisor.start.launch import become_supervisor, prepare, prepare_witness
 
         try:
-            settings = conf.read()
+            settings = site_conf.read()
             self._check_role(settings, command, is_witness=witness)
             self._run_checks(settings, restores=restore is not None)
             alert = _manage(options, "litefs_alerts", "--deliver")
@@ -127,7 +128,7 @@ class Command(LiteFSCommand):
                     migrate=migration,
                     reload=_manage(options, "litefs_reload"),
                     alert=alert,
-                    directory_settings=conf.settings_for_directories(),
+                    directory_settings=site_conf.settings_for_directories(),
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )

@@ -12,22 +12,22 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.databases import free_pages
-from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.peers.peers import local_litefs_url
-from litefs_django._litefs.system.readers_file import LONG_READ
+from litefs_django.cluster.peers.peers import local_litefs_url
+from litefs_django.data import copying, replacing
+from litefs_django.data.copying import CopyError
+from litefs_django.data.progress import InterruptibleProgress
+from litefs_django.data.wal_buffer import WalBuffer
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import page_count
-from litefs_django.db.command_output import format_size
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management import copying, replacing
+from litefs_django.ipc.readers_file import LONG_READ
+from litefs_django.litefs import free_pages
+from litefs_django.litefs.api import LiteFSClient
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
-from litefs_django.management.copying import CopyError
-from litefs_django.management.progress import InterruptibleProgress
-from litefs_django.management.wal_buffer import WalBuffer
+from litefs_django.system.errors import LiteFSApiError
+from litefs_django.system.formatting import format_size
 
 # Disk space, in sizes of the database: the compact copy, the WalBuffer or LiteFS's LTX file, and the WAL.
 _COPIES = 3

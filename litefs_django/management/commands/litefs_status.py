@@ -11,17 +11,18 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litefs
-from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
-from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
-from litefs_django._litefs.diagnosis.status import cluster_status
-from litefs_django._litefs.diagnosis.status_json import as_dict
-from litefs_django._litefs.health import interrupted_tasks
-from litefs_django._litefs.health.backup import BackupReport, formatted_duration
-from litefs_django._litefs.health.causes import join_by_cause
-from litefs_django._litefs.replication import unreplicated
-from litefs_django.db.command_output import format_size
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.cluster.replication import unreplicated
+from litefs_django.conf.own_litefs import ONLY_THIS_NODE, is_own_litefs
+from litefs_django.conf.required import require_settings
+from litefs_django.health import interrupted_tasks
+from litefs_django.health.backup import BackupReport, formatted_duration
+from litefs_django.health.rules import join_by_cause
+from litefs_django.health.status.cluster_results import ClusterStatus
+from litefs_django.health.status.collecting import cluster_status
+from litefs_django.health.status.json_format import as_dict
+from litefs_django.health.status.results import Lease, NodeStatus
+from litefs_django.management.base import LiteFSCommand
+from litefs_django.system.formatting import format_size
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _CLEAR_SCREEN = "\x1b[H\x1b[J"

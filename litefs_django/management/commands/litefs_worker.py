@@ -11,7 +11,7 @@ from django.apps import apps
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import router
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.management.windows import refuse_litefs_on_windows
 from litefs_django.worker_crashes import (
     MAX_CRASHES,
@@ -55,12 +55,12 @@ class Command(DatabaseWorker):
             raise CommandError('INSTALLED_APPS lacks "django_tasks_db". Install django-tasks-db, and add it there.')
         if options["exclude_queues"] and "*" not in options["queue_name"].split(","):
             raise CommandError("--exclude-queues can only be used with --queue-name=*")
-        if options["reload"] or not conf.is_enabled():  # the reloader runs this method in two processes
+        if options["reload"] or not site_conf.is_enabled():  # the reloader runs this method in two processes
             self._work(options)
             return
-        from litefs_django.management.queue_locks import locked_queues  # needs Linux
+        from litefs_django.jobs.queue_locks import locked_queues  # needs Linux
 
-        run_path = conf.get_settings().run_path
+        run_path = site_conf.get_settings().run_path
         with locked_queues(run_path, options["backend_name"], options["queue_name"], options["exclude_queues"]):
             self._work(options)
 
@@ -86,7 +86,7 @@ class Command(DatabaseWorker):
 def _run_worker(options: dict[str, Any]) -> None:
     from django_tasks_db.management.commands.db_worker import Worker
 
-    from litefs_django.management import task_worker
+    from litefs_django.jobs import task_worker
 
     worker = Worker(
         queue_names=options["queue_name"].split(","),
@@ -113,7 +113,7 @@ def _running_tasks(backend: str, queues: str, excluded: str) -> list[Any]:
     """Return the running tasks of this backend and these queues."""
     from django_tasks_db.models import DBTaskResult
 
-    from litefs_django.management.task_worker import in_queues
+    from litefs_django.jobs.task_worker import in_queues
 
     return list(in_queues(DBTaskResult.objects.running(), backend, queues.split(","), excluded.split(",")))
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.records import read_mark, write_mark
-from litefs_django._litefs.backup.store import BackupStore
+from litefs_django.backup.records import read_mark, write_mark
+from litefs_django.backup.store import BackupStore
 from litefs_django.directories.database import NAME as FILES
 from tests.support.applications import IDLE, python
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored

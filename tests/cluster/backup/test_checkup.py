@@ -12,10 +12,10 @@ from threading import Thread
 
 import pytest
 
-from litefs_django._litefs.backup.records import Mark, write_mark
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.diagnosis import backup_checkup
-from litefs_django._litefs.peers.certificates import issue
+from litefs_django.backup.records import Mark, write_mark
+from litefs_django.backup.store import BackupStore
+from litefs_django.checks.running import backup_checkup
+from litefs_django.cluster.peers.certificates import issue
 from tests.support.backups import backup_finding
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import SECRET, unresponsive_url

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.backup.store import BackupStore
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.diagnosis.status import cluster_status
-from litefs_django._litefs.health import backup as backup_health
+from litefs_django.health import backup as backup_health
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.backups import add_names
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.health import problems, wait_until_healthy

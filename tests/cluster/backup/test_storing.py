@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup import snapshot
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.cluster_memory import ClusterMemory
-from litefs_django._litefs.backup.database_backup import DatabaseBackup
-from litefs_django._litefs.backup.discovery import why_absent
-from litefs_django._litefs.backup.errors import NotInBackup
-from litefs_django._litefs.backup.maintenance import Maintenance
-from litefs_django._litefs.backup.node_record import NodeRecord
-from litefs_django._litefs.backup.restore import prove
-from litefs_django._litefs.backup.snapshot import Snapshot, take_snapshot
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.backup.takeover import Successor
+from litefs_django.backup import snapshot
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.cluster_memory import ClusterMemory
+from litefs_django.backup.database_backup import DatabaseBackup
+from litefs_django.backup.discovery import why_absent
+from litefs_django.backup.errors import NotInBackup
+from litefs_django.backup.maintenance import Maintenance
+from litefs_django.backup.node_record import NodeRecord
+from litefs_django.backup.restore import prove
+from litefs_django.backup.snapshot import Snapshot, take_snapshot
+from litefs_django.backup.store import BackupStore
+from litefs_django.backup.takeover import Successor
 from tests.support.backups import restored_names
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster

@@ -15,9 +15,9 @@ from typing import Any
 import psutil
 import pytest
 
-from litefs_django._litefs import shared_mounts
-from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.db.used_ids.upload_names import marker
 from litefs_django.directories.database import NAME
+from litefs_django.ipc import shared_mounts
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.damage import execute

@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs import shared_mounts
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.shared_mounts import MAX_FILE_SIZE
-from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.directories.database import NAME
 from litefs_django.directories.store import PART_SIZE
+from litefs_django.ipc import shared_mounts
+from litefs_django.ipc.node_file import NOT_WAITING
+from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import Node

@@ -83,7 +83,7 @@ def test_a_url_opens_one_file(site: Node) -> None:
 def test_the_move_can_be_repeated_and_keeps_each_url(site: Node) -> None:
     code = """
         from unittest.mock import patch
-        from litefs_django.db.handed_out.upload_names import marker
+        from litefs_django.db.used_ids.upload_names import marker
         from litefs_django.deploy.on_machine.moved_uploads import check_uploads, move_uploads
         from litefs_django.files.models import MediaFile
         from litefs_django.files.storage import DatabaseStorage

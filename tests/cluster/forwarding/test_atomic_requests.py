@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.system.file_lock import FileLock, writer_lock_path
+from litefs_django.system.file_lock import FileLock, writer_lock_path
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.node import DATABASE

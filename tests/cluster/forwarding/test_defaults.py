@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.unfinished_requests import Kind, RunningRequest
+from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
 from tests.cluster.forwarding.shop import SERVERS, Customers
 from tests.cluster.forwarding.steps import Requests
 from tests.support.cluster import Cluster

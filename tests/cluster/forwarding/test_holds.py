@@ -14,9 +14,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from litefs_django._litefs.peers.certificates import issue_for_https
-from litefs_django._litefs.system import unix_socket
+from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
+from litefs_django.system import unix_socket
 from tests.support.cluster import Cluster
 from tests.support.fixtures import Serve
 from tests.support.local_server import LocalServer

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.peers.applications import MUST_WAIT
+from litefs_django.cluster.peers.applications import MUST_WAIT
 from tests.support.cluster import Cluster
 from tests.support.commands import succeed
 from tests.support.fixtures import Serve
@@ -16,7 +16,7 @@ from tests.support.variants import uvicorn_is_slow
 
 URLS = "tests.support.project.reads_views"
 MIDDLEWARE = [
-    "litefs_django.forwarding.read_only.ReadOnlyMiddleware",
+    "litefs_django.deploy.on_machine.reader_middleware.ReadOnlyMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
 ]
 WRITING = [

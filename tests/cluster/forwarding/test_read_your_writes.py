@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.ipc.node_file import NOT_WAITING
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Reply
 from tests.support.fixtures import Serve

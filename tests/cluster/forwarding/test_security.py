@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from litefs_django.forwarding.envelope import seal
-from litefs_django.forwarding.headers import request_headers
 from litefs_django.forwarding.original_request import Note
-from litefs_django.forwarding.signing import HOP, REFUSAL, Hop, SignedParts, Signer, expiry
+from litefs_django.forwarding.wire.envelope import seal
+from litefs_django.forwarding.wire.headers import request_headers
+from litefs_django.forwarding.wire.signing import HOP, REFUSAL, Hop, SignedParts, Signer, expiry
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Headers, Reply
 from tests.support.fixtures import Serve

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from wsproto import ConnectionType, WSConnection, events
 
-from litefs_django.forwarding.envelope import seal
-from litefs_django.forwarding.signing import HOP, Hop, SignedParts, Signer, expiry
+from litefs_django.forwarding.wire.envelope import seal
+from litefs_django.forwarding.wire.signing import HOP, Hop, SignedParts, Signer, expiry
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Headers
 from tests.support.machine import SECRET

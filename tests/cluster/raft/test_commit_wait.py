@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, closing
 import pytest
 from django.db import OperationalError, transaction
 
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster

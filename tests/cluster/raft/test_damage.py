@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.errors import BackupError
-from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.restore import prove
-from litefs_django._litefs.backup.store import BackupStore, database_url
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.errors import BackupError
+from litefs_django.backup.records import read_mark
+from litefs_django.backup.restore import prove
+from litefs_django.backup.store import BackupStore, database_url
+from litefs_django.cluster.peers.control import ask
+from litefs_django.system.errors import SupervisorError
 from tests.support.cluster import Cluster
 from tests.support.damage import DAMAGE, TABLES, execute, files, flip, healing, start_with_tables, wait_for_obstacle
 from tests.support.fixtures import LONG_LEASE, MakeCluster

@@ -15,15 +15,15 @@ from unittest.mock import Mock
 import pytest
 from django.http import HttpRequest, HttpResponse
 
-from litefs_django._litefs.databases.transaction_files import file_name
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
-from litefs_django._litefs.system.futex import Futexes
+from litefs_django.cluster.standby.received_file import ReceivedFile, ReceivedFileWriter
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
 from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import read_your_writes
 from litefs_django.forwarding.flow_runner import run_steps
+from litefs_django.ipc.shared_words import Futexes
+from litefs_django.litefs.transaction_files import file_name
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.node import DATABASE

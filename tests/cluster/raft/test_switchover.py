@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from django.db import transaction
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.system.file_lock import commit_lock_path
+from litefs_django.cluster.peers.control import ask
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.file_lock import commit_lock_path
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, succeed
 from tests.support.connections import open_connection

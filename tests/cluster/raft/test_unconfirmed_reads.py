@@ -10,7 +10,7 @@ import psutil
 import pytest
 from django.http import HttpRequest
 
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
 from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db import transaction
 
-from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.ipc.node_file import NOT_WAITING
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython

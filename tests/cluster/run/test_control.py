@@ -15,9 +15,9 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from litefs_django import __version__
-from litefs_django._litefs import overload
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
+from litefs_django.cluster.peers.control import ask
+from litefs_django.ipc import overload
+from litefs_django.system.errors import SupervisorError
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
 

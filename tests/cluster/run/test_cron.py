@@ -21,7 +21,7 @@ while not (directory / "end").exists():
     time.sleep(0.02)
 Tag.objects.get_or_create(name="billed")
 """
-ASK = "from litefs_django.management.job_start import _starts_jobs as ask; print(ask({!r}), ask({!r}))"
+ASK = "from litefs_django.jobs.cron import _starts_jobs as ask; print(ask({!r}), ask({!r}))"
 
 
 def job(directory: Path) -> list[str]:

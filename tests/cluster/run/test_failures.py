@@ -15,9 +15,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
+from litefs_django.cluster.peers.control import ask
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from tests.support.applications import IDLE, READER, WRITERS, acknowledged, python
 from tests.support.machine import mount_points, suspend, unmount
 from tests.support.node import DATABASE, Node

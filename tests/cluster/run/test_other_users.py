@@ -39,7 +39,7 @@ Tag.objects.create(name="by root"); connection.close()  # imports modules that t
 database_file._node_file.cache_clear()
 database_file._located.clear()
 from litefs_django import conf
-from litefs_django._litefs import overload
+from litefs_django.ipc import overload
 run_path = conf.get_settings().run_path
 {BECOME_NOBODY}
 overload.record(run_path, 7, {{}}, {{}}); print("refused:", overload.read(run_path).refused, flush=True)

@@ -105,12 +105,12 @@ def test_replica_waits_for_the_primarys_migrations(make_cluster: MakeCluster) ->
 # litefs_run with a short timeout for migrations.
 SHORT_TIMEOUT = """
 import json, os, sys
-from litefs_django._litefs.start import launch
-from litefs_django._litefs.config.parse import parse_settings
+from litefs_django.supervisor.start import launch
+from litefs_django.conf.parse import parse_settings
 settings = parse_settings(json.loads(os.environ["LITEFS_TEST_LITEFS"]), {"default": "db.sqlite3"})
 migrate = (sys.executable, "-m", "django", "litefs_migrate", "--timeout", "1")
 path = launch.prepare(settings, ("true",), migrate=migrate)
-os.execv(sys.executable, [sys.executable, "-m", "litefs_django._litefs.supervisor", path])
+os.execv(sys.executable, [sys.executable, "-m", "litefs_django.supervisor", path])
 """
 
 

@@ -56,7 +56,7 @@ def test_supervisor_is_small(node: Node) -> None:
     node.environment = {name: value for name, value in node.environment.items() if not name.startswith("COVERAGE")}
     node.start_and_wait()
     process = psutil.Process(node.pid)
-    assert process.cmdline()[1:4] == ["-P", "-m", "litefs_django._litefs.supervisor"]
+    assert process.cmdline()[1:4] == ["-P", "-m", "litefs_django.supervisor"]
     assert process.memory_info().rss < 38_000_000
     assert not [mapped.path for mapped in process.memory_maps() if "_sqlite3" in mapped.path]
 

@@ -13,9 +13,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from litefs_django._litefs.alerts import times
-from litefs_django._litefs.alerts.heartbeat import request_heartbeat
-from litefs_django._litefs.alerts.watch_config import MESSAGES
+from litefs_django.alerts import times
+from litefs_django.alerts.heartbeat import request_heartbeat
+from litefs_django.alerts.watch_config import MESSAGES
 from tests.faults.alerts.recipients import TOKEN, Recipients
 from tests.support.network import Network, network_problem
 from tests.unit.configuring import Configure

@@ -1,4 +1,4 @@
-"""Counts the messages of real nodes. tests/unit/_litefs/alerts has the rules."""
+"""Counts the messages of real nodes. tests/unit/alerts has the rules."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.peers.control import ask
+from litefs_django.cluster.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster

@@ -22,7 +22,7 @@ def fail_once(name: str) -> None:
 
 
 def break_loops() -> None:
-    from litefs_django._litefs.system.threads import Loop
+    from litefs_django.system.threads import Loop
 
     create = Loop.__init__
 
@@ -33,7 +33,7 @@ def break_loops() -> None:
 
 
 def break_tasks() -> None:
-    from litefs_django._litefs.system.async_tasks import BackgroundTasks
+    from litefs_django.system.event_loop import BackgroundTasks
 
     start = BackgroundTasks.start
 
@@ -59,8 +59,8 @@ def break_tasks() -> None:
     BackgroundTasks.start = start_failing  # type: ignore[method-assign,assignment]
 
 
-if "litefs_django._litefs.supervisor" in sys.orig_argv:
+if "litefs_django.supervisor" in sys.orig_argv:
     break_loops()
-elif "litefs_django._litefs.election" in sys.orig_argv:
+elif "litefs_django.cluster.election" in sys.orig_argv:
     break_loops()
     break_tasks()

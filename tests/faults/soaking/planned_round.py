@@ -18,9 +18,9 @@ from functools import partial
 
 import psutil
 
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.peers.control import ask
+from litefs_django.cluster.peers.control import ask
 from litefs_django.directories.database import NAME as DIRECTORIES
+from litefs_django.system.errors import LiteFSError
 from tests.faults.false_health import watch_health
 from tests.faults.faults import KINDS, may_lose
 from tests.faults.rounds import HOLD, SETTLING, Round, at_once

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from tests.faults.faults import NOTICED, RESTART
 from tests.faults.rounds import LEASE_TTL, Round
 from tests.faults.soaking.plans import BLACKOUT, POWER_CUT, SWITCHOVER

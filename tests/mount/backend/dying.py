@@ -10,7 +10,7 @@ from functools import partial
 from django.core.management import call_command
 from django.db import connection, models, transaction
 
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.db.backends.sqlite3 import opening  # noqa: F401  # before the fork
 from litefs_django.db.backends.sqlite3.writing import large_transactions
 from tests.mount.backend.tracer import run_until
@@ -90,7 +90,7 @@ def read(mark: int) -> None:
 def serve(work: Callable[[int], None]) -> None:
     """For each number on stdin, run the work until that kill point. Print if it was killed."""
     large_transactions._LIMIT = 40
-    mount = str(conf.get_settings().mount_path)
+    mount = str(site_conf.get_settings().mount_path)
     for point in map(int, sys.stdin):
         is_killed = run_until(point, mount, connection.ensure_connection, partial(work, point + 1))
         sys.stdout.write(f"{is_killed}\n")

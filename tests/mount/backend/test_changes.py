@@ -13,12 +13,12 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError, transaction
 
-from litefs_django._litefs.system.node_file import NodeFileLeaseWriter
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.watcher import Watcher, get_watcher
+from litefs_django.ipc.node_file import NodeFileLeaseWriter
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.library import query, raw

@@ -22,13 +22,13 @@ from django.db import OperationalError, transaction
 from django.db.models import CharField
 from django.http import HttpRequest
 
-from litefs_django._litefs.system import file_lock
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.system import file_lock
+from litefs_django.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.library import (

@@ -20,7 +20,7 @@ from django.db.models import TextChoices
 from django.http import HttpRequest
 
 from litefs_django import CommitOutcomeUnknown
-from litefs_django._litefs.synchronous.received_file import ReceivedFile
+from litefs_django.cluster.standby.received_file import ReceivedFile
 from litefs_django.db.backends.sqlite3.writing import group_connection, group_queue, standby_wait
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection

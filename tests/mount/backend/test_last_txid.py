@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.databases import transaction_files
-from litefs_django._litefs.databases.transaction_files import find_last_txid, ltx_files
 from litefs_django.db.backends.sqlite3.writing import txids, wal_index
+from litefs_django.litefs import transaction_files
+from litefs_django.litefs.transaction_files import find_last_txid, ltx_files
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.library import raw

@@ -20,14 +20,14 @@ from django.db.utils import DatabaseError
 from django.http import HttpRequest
 from pytest_django import DjangoDbBlocker
 
-from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
+from litefs_django.data.copying import open_plain_file
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.current_request import RequestState
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management.copying import open_plain_file
+from litefs_django.system.file_lock import FileLock, ShouldGiveUp
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.fixtures import StartPython

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from django.db import NotSupportedError, OperationalError, transaction
 
-from litefs_django._litefs.config.settings import Node as Member
+from litefs_django.conf.settings import Node as Member
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.exceptions import NotPrimaryError
 from tests.mount.backend.writes import WRITES

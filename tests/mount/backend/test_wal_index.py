@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.system.file_lock import writer_lock_path
+from litefs_django.system.file_lock import writer_lock_path
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, create_tables, run_python
 from tests.support.locks import held
@@ -119,7 +119,7 @@ def test_an_export_in_a_process_that_goes_on(node: Node, tmp_path: Path) -> None
 LARGE_WRITES = """
 import sqlite3
 from django.db import connection
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django.litefs.api import LiteFSClient
 litefs = LiteFSClient("http://127.0.0.1:{port}", timeout=30)
 connection.cursor().execute("CREATE TABLE first AS SELECT zeroblob(20000000)")
 litefs.lock_database("db.sqlite3", 1)

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 from django.core.management.base import OutputWrapper
 
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.management.commands.litefs_export import copy_live
-from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.system.atomic_file import AtomicFile
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, fail, succeed
 from tests.support.connections import DjangoConnections, run_python
@@ -158,7 +158,7 @@ def test_a_log_that_appears_during_the_export(filled: Cluster, out: Path) -> Non
     code = f"""
 from pathlib import Path
 from django.core.management import CommandError, call_command
-from litefs_django.management import copying
+from litefs_django.data import copying
 
 copying.check_integrity = lambda *arguments: Path("{out}/copy-wal").touch()
 try:
@@ -331,7 +331,7 @@ def test_a_download_has_an_added_database_that_is_named_like_an_alias(node: Node
 TOGETHER = """
 import pathlib
 from django.core.management import call_command
-from litefs_django.management import copying
+from litefs_django.data import copying
 
 locked = []
 def record(execute, sql, params, many, context):
@@ -358,7 +358,7 @@ def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: 
 # The settings of these nodes do not list their peers.
 KEEP = """
 import pathlib
-from litefs_django._litefs.peers import peers
+from litefs_django.cluster.peers import peers
 from litefs_django.deploy.on_machine import keeping
 peers.Peers.client = lambda self, name: peers.LiteFSClient({url!r}, 30)
 keeping.layout.COPIES = pathlib.Path({directory!r})

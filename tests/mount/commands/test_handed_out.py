@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.db.handed_out import MAY_BE_REUSED
+from litefs_django.db.used_ids import MAY_BE_REUSED
 from tests.support.commands import run
 from tests.support.connections import run_python
 from tests.support.fixtures import MakeCluster
@@ -22,8 +22,8 @@ from django.core.files.base import ContentFile
 from django.core.management import call_command
 from django.db import connection, migrations, models
 from django.db.migrations.state import ProjectState
-from litefs_django.db.handed_out.schema_changes import remember_dropped
-from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.db.used_ids.schema_changes import remember_dropped
+from litefs_django.db.used_ids.upload_names import marker
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.commands import litefs_import
 
@@ -98,7 +98,7 @@ print(insert("order"))
 """
 
 FIRST_ROWS = """
-from litefs_django.db.handed_out.schema_changes import finish_migrating
+from litefs_django.db.used_ids.schema_changes import finish_migrating
 
 def seed(model):
     return migrations.RunSQL(f"INSERT INTO shop_{model} (id) VALUES (NULL)")

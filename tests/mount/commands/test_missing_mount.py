@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from django.test import override_settings
 
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import MountError
+from litefs_django.data.copying import database_size
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import copies
-from litefs_django.management.copying import database_size
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.system.errors import MountError
 from tests.support.commands import fail
 from tests.support.connections import DjangoConnections
 from tests.support.node import DATABASE, Node

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.management.copying import open_like_site
+from litefs_django.data.copying import open_like_site
 from tests.mount.commands.own_sql import register
 from tests.support import plain
 from tests.support.cluster import Cluster

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.databases import free_pages
-from litefs_django._litefs.databases.page_checksums import lock_page
-from litefs_django._litefs.databases.positions import Position
+from litefs_django.litefs import free_pages
+from litefs_django.litefs.page_checksums import lock_page
+from litefs_django.litefs.positions import Position
 from tests.support.cluster import Cluster
 from tests.support.commands import fail, run, succeed
 from tests.support.connections import run_python

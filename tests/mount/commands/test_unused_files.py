@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import MountError
+from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.system.errors import MountError
 from tests.support.connections import run_python
 from tests.support.node import Node
 

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from litefs_django._litefs.databases import wal
+from litefs_django.litefs import wal
 from tests.support.cluster import Cluster
 from tests.support.commands import run
 from tests.support.node import DATABASE, Node
@@ -26,7 +26,7 @@ import os, signal, sqlite3
 from contextlib import suppress
 from django.db import connection
 from litefs_django.db.backends.sqlite3.writing import large_transactions
-from litefs_django.management import copying, progress
+from litefs_django.data import copying, progress
 large_transactions._LIMIT, copying._PAGES_PER_STEP = 100, 50
 connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA cache_size = 10"
 def kill_litefs():

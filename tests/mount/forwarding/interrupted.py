@@ -24,12 +24,12 @@ from django.test import RequestFactory
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
-from litefs_django import conf
-from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django.conf import site_conf
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.forwarding import waiting
+from litefs_django.ipc.node_file import NodeFile
 
 SQLITE_ERRORS = {
     "busy": ("database is locked", sqlite3.SQLITE_BUSY),
@@ -149,7 +149,7 @@ class Thread:
 
     def __init__(self) -> None:
         self._application = get_wsgi_application()
-        settings = conf.get_settings()
+        settings = site_conf.get_settings()
         self._database = settings.mount_path / settings.databases[0].name
         self._requests = 0
         self.statuses = Counter[int]()

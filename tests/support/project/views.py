@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.conf import settings
 from django.contrib import messages
 from django.core.cache import caches
 from django.core.files import File
@@ -30,7 +31,7 @@ from django.utils.functional import SimpleLazyObject
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
 
-from litefs_django import NotPrimaryError, conf
+from litefs_django import NotPrimaryError
 from litefs_django.decorators import handles_not_primary, writes
 from litefs_django.files.storage import DatabaseStorage
 from tests.support.project.compatibility import MiddlewareMixin
@@ -45,7 +46,7 @@ def say_signal(**kwargs: Any) -> None:
 
 
 def node() -> str:
-    return conf.get_settings().cluster.this_name
+    return str(settings.LITEFS["NODE"])  # earlier releases run this project, too, so use no internal module
 
 
 def respond(**values: Any) -> JsonResponse:

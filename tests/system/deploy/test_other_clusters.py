@@ -13,7 +13,7 @@ from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
 from tests.system.deploy.saved_site import texts
 from tests.system.deploy.test_first_year import passed_second, texts_in
-from tests.unit.deploy.test_commits import commit_all
+from tests.unit.deploy.packing.test_commits import commit_all
 
 SETTINGS = "litefs_settings.py"
 WORKER = """

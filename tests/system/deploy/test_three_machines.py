@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from litefs_django.db.job_claims import MAX_SKEW
+from litefs_django.jobs.cron_claims import MAX_SKEW
 from tests.support.machine import ROOT, wait_until
 from tests.system.deploy.machines import Machines, address
 from tests.system.deploy.project import (

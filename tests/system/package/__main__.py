@@ -16,7 +16,7 @@ import tempfile
 from configparser import ConfigParser
 from pathlib import Path
 
-from litefs_django._litefs.install import binary, build
+from litefs_django.litefs.install import binary, build
 from tests.support.machine import ROOT
 from tests.system.package.description import for_pypi
 from tests.system.package.licences import licences

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from litefs_django._litefs.install import binary, build
+from litefs_django.litefs.install import binary, build
 
 INTRODUCTION = """\
 The program litefs beside this file is LiteFS {litefs} for linux/{architecture}, built with {go} from the modules listed

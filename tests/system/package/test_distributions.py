@@ -15,7 +15,7 @@ from zipfile import ZipFile
 import pytest
 from packaging.utils import parse_sdist_filename
 
-from litefs_django._litefs.install import binary, build
+from litefs_django.litefs.install import binary, build
 from tests.support.machine import ROOT, free_ports
 from tests.support.requirements import require_program
 from tests.support.variants import exhaustive
@@ -25,7 +25,7 @@ from tests.system.package.description import relative_links
 DIST = ROOT / "dist"
 SDIST = "litefs_django-*.tar.gz"
 PURE = "litefs_django-*-py3-none-any.whl"
-BUNDLED = "litefs_django/_litefs/install/bin/"
+BUNDLED = "litefs_django/litefs/install/bin/"
 HERE = platform.machine()
 (ELSEWHERE,) = build.ARCHITECTURES.keys() - {HERE}
 
@@ -116,7 +116,7 @@ class TestContents:
 
     def test_only_a_wheel_for_one_machine_brings_litefs(self) -> None:
         pure = {name for name in ZipFile(only(PURE)).namelist() if ".dist-info/" not in name}
-        assert "litefs_django/_litefs/install/go/go.sum" in pure
+        assert "litefs_django/litefs/install/go/go.sum" in pure
         assert not [name for name in pure if name.startswith(BUNDLED)]
         with tarfile.open(only(SDIST)) as sdist:
             assert not [name for name in sdist.getnames() if f"/{BUNDLED}" in name]
@@ -133,7 +133,7 @@ class TestContents:
             assert file
             texts = [file.read()]
         for wheel in map(ZipFile, DIST.glob("litefs_django-*.whl")):
-            assert wheel.read("litefs_django/_litefs/version.txt").decode().strip() == str(version)
+            assert wheel.read("litefs_django/version.txt").decode().strip() == str(version)
             texts.append(wheel.read(f"litefs_django-{version}.dist-info/METADATA"))
         (description,) = {text.decode().partition("\n\n")[2] for text in texts}
         assert description.startswith("# litefs_django")

@@ -160,7 +160,7 @@ def test_backup(alone: Installation) -> None:
     assert select(alone.directory / "restored", "SELECT value FROM t") == ["written"]
     with LocalServer(Storage) as server:
         url = f"s3://bucket/site?endpoint={server.url}&region=us-east-1"
-        code = f"from litefs_django._litefs.backup.bucket import Bucket\nprint(Bucket({url!r}).read('file'))"
+        code = f"from litefs_django.backup.bucket import Bucket\nprint(Bucket({url!r}).read('file'))"
         keys = {"AWS_ACCESS_KEY_ID": "fake", "AWS_SECRET_ACCESS_KEY": "fake"}
         assert "stored" in run(alone.python, "-c", code, environment=keys, cwd=alone.directory)
 

@@ -13,14 +13,14 @@ from tests.support.machine import ROOT
 from tests.system.package.test_distributions import run
 
 FILES = ("LICENSE", "README.md", "pyproject.toml", "setup.cfg")
-MODULES = ("litefs_django/__init__.py", "litefs_django/_litefs/__init__.py")
+MODULES = ("litefs_django/__init__.py", "litefs_django/version.py")
 
 
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delenv("PYTHONPATH", raising=False)
     venv.create(tmp_path / "venv", symlinks=True)
-    (tmp_path / "source/litefs_django/_litefs").mkdir(parents=True)
+    (tmp_path / "source/litefs_django").mkdir(parents=True)
     for name in (*FILES, *MODULES):
         shutil.copy(ROOT / name, tmp_path / "source" / name)
     return tmp_path / "source"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.peers.certificates import issue_for_https
+from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.packing.rendering import render

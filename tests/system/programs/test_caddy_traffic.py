@@ -24,16 +24,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.peers import applications, repeated_checks
-from litefs_django._litefs.peers.certificates import issue_for_https
-from litefs_django.forwarding import file_responses, http_client
-from litefs_django.forwarding.body import Body
-from litefs_django.forwarding.signing import HOP
-from litefs_django.forwarding.transport import NotSent, OutgoingRequest
+from litefs_django.cluster.peers import applications, repeated_checks
+from litefs_django.cluster.peers.certificates import issue_for_https
+from litefs_django.forwarding.wire import file_responses, http_client
+from litefs_django.forwarding.wire.body import Body
+from litefs_django.forwarding.wire.signing import HOP
+from litefs_django.forwarding.wire.transport import NotSent, OutgoingRequest
 from tests.support.local_server import LocalServer
 from tests.support.machine import free_ports, wait_until
 from tests.system.programs.test_caddy import grant_lease, program, running, write_files
-from tests.unit.forwarding.test_clients import empty_pool
+from tests.unit.forwarding.wire.test_clients import empty_pool
 
 __all__ = ["empty_pool", "program"]  # fixtures
 

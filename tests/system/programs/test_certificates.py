@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.peers.certificates import issue_for_https
+from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError

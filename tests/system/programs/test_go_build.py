@@ -14,17 +14,17 @@ from pathlib import Path
 import psutil
 import pytest
 
-from litefs_django._litefs.errors import BinaryError
-from litefs_django._litefs.install import build
-from litefs_django._litefs.install.binary import VERSION
+from litefs_django.litefs.install import build
+from litefs_django.litefs.install.binary import VERSION
+from litefs_django.system.errors import BinaryError
 from tests.support.machine import wait_until
 from tests.support.variants import exhaustive
-from tests.unit._litefs.install.conftest import script
+from tests.unit.litefs.install.conftest import script
 
 BUILD = """
 import sys
 from pathlib import Path
-from litefs_django._litefs.install.build import build
+from litefs_django.litefs.install.build import build
 build(Path(sys.argv[1]))
 """
 

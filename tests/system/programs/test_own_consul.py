@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 from django.db import OperationalError
 
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.status.collecting import cluster_status
 from tests.support.bare_node import BareNode
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections

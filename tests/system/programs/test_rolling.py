@@ -98,12 +98,12 @@ def create_release(directory: Path) -> Path:
     package = directory / "litefs_django"
     shutil.copytree(ROOT / "litefs_django", package, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("Hello", "State", "PersistentState"):
-        (path,) = (path for path in package.glob("_litefs/raft/**/*.py") if f"\nclass {name}:" in path.read_text())
+        (path,) = (path for path in package.glob("cluster/raft/**/*.py") if f"\nclass {name}:" in path.read_text())
         changed, count = re.subn(
             rf'(?s)(\nclass {name}:\n    """.*?"""\n)', rf'\1\n    {ADDED}: str = "default"', path.read_text()
         )
         assert count == 1
         path.write_text(changed)
-    with (package / "_litefs" / "supervisor" / "supervisor.py").open("a") as file:
+    with (package / "supervisor" / "supervisor.py").open("a") as file:
         file.write(f"\nprint({ADDED!r}, flush=True)\n")
     return directory

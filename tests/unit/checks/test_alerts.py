@@ -10,11 +10,11 @@ import pytest
 from django.test import override_settings
 from django.views.debug import ExceptionReporter
 
-from litefs_django import conf
-from litefs_django._litefs.config.changed_settings import as_text
+from litefs_django.alerts.channels import default_site_name
 from litefs_django.checks.alerts import check_alert_channels, check_alert_mail, check_alert_urls
 from litefs_django.checks.configuration import check_settings
-from litefs_django.monitoring.alert_channels import default_site_name
+from litefs_django.conf import site_conf
+from litefs_django.conf.changed_settings import as_text
 from tests.unit.configuring import Configure, ids
 
 TOKEN = "s3cr3t"
@@ -84,19 +84,19 @@ def test_several_urls_in_one_string(configure: Configure, gap: str) -> None:
     )
     for written in ([gap.join(urls)], gap.join(urls).split()):
         configure({"ALERTS": {"URLS": written}})
-        alerts = conf.read().alerts
+        alerts = site_conf.read().alerts
         assert alerts is not None
         assert alerts.urls == urls
 
 
 def test_error_reports_hide_the_urls(configure: Configure) -> None:
     configure({"ALERTS": {"URLS": (URL,), "HEARTBEAT_URL": HEARTBEAT}})
-    before = as_text(conf.read())
-    conf.hide_alert_urls()
-    conf.read.cache_clear()
-    assert as_text(conf.read()) == before
+    before = as_text(site_conf.read())
+    site_conf.hide_alert_urls()
+    site_conf.read.cache_clear()
+    assert as_text(site_conf.read()) == before
     reporter = ExceptionReporter(None, ValueError, ValueError(), None)
-    for text in (reporter.get_traceback_html(), reporter.get_traceback_text(), f"{before} {conf.read()}"):
+    for text in (reporter.get_traceback_html(), reporter.get_traceback_text(), f"{before} {site_conf.read()}"):
         assert "HEARTBEAT_URL" in text
         assert TOKEN not in text
 

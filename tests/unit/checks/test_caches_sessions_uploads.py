@@ -134,7 +134,7 @@ def test_only_deploy_repeats_them() -> None:
 
 
 class TestUploads:
-    """tests/unit/test_media_root.py has the nodes that share their uploads, or refuse to start."""
+    """tests/unit/conf/test_media_root.py has the nodes that share their uploads, or refuse to start."""
 
     FILES = "django.core.files.storage.FileSystemStorage"
 

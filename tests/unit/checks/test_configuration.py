@@ -239,7 +239,7 @@ def test_every_id_is_documented_once() -> None:
     documented = re.findall(
         r"^- `litefs_django\.([EW]\d{3})`", (ROOT / "docs" / "reference" / "checks.md").read_text(), re.MULTILINE
     )
-    folders = [ROOT / "litefs_django" / name for name in ("_litefs", "checks", "files")]
+    folders = [ROOT / "litefs_django" / name for name in ("checks", "conf", "files", "litefs")]
     sources = [source for folder in folders for source in folder.rglob("*.py")]
     used = {code for source in sources for code in re.findall(r'"(?:litefs_django\.)?([EW]\d{3})"', source.read_text())}
     assert documented == sorted(used)

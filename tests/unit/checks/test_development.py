@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from litefs_django import conf
-from litefs_django._litefs.errors import LiteFSError
 from litefs_django.checks.configuration import check_disabled_node, check_unknown_keys, refuse_disabled_node
+from litefs_django.conf import site_conf
+from litefs_django.system.errors import LiteFSError
 from tests.support.machine import ROOT, free_ports
 from tests.unit.configuring import ONE_NODE, TWO_NODES, Configure, ids
 
@@ -82,7 +82,7 @@ def test_which_machine_is_a_node(
 ) -> None:
     configure(litefs | {"ENABLED": False})
     assert ids(check_disabled_node(None)) == (["W130"] if is_node else [])
-    monkeypatch.setattr(conf, "is_test_run", lambda: True)
+    monkeypatch.setattr(site_conf, "is_test_run", lambda: True)
     assert check_disabled_node(None) == []
 
 

@@ -13,10 +13,10 @@ from django.urls import path
 from pytest_django import Settings
 
 import litefs_django.files.views
-from litefs_django import conf
 from litefs_django.checks import other_packages
 from litefs_django.checks.caches_sessions_uploads import upload_warnings
 from litefs_django.checks.configuration import check_settings
+from litefs_django.conf import site_conf
 from litefs_django.files.checks import check_url
 from tests.unit.configuring import TWO_NODES, ids
 
@@ -83,7 +83,7 @@ def urls_with(*patterns: object) -> ModuleType:
 
 def test_the_hint_for_missing_settings(settings: Settings) -> None:
     del settings.LITEFS
-    conf.read.cache_clear()
+    site_conf.read.cache_clear()
     (error,) = check_settings(None)
     line = re.findall(r"LITEFS = \{.*?\}", str(error.hint))[-1]
     settings.LITEFS = ast.literal_eval(line.removeprefix("LITEFS = "))

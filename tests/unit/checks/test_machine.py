@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.config import directories
-from litefs_django._litefs.install import requirements
-from litefs_django._litefs.install.requirements import Requirement
 from litefs_django.checks import machine
 from litefs_django.checks.machine import check_volume
+from litefs_django.conf import directories
+from litefs_django.litefs.install import requirements
+from litefs_django.litefs.install.requirements import Requirement
 from tests.support.machine import free_ports
 from tests.unit.configuring import ONE_NODE, OURS, Configure, ids, run
 
@@ -172,6 +172,6 @@ def test_volume(
     (tmp_path / "mounts").write_text(
         "".join(f"1 1 0:1 / {path} rw - {kind} none rw\n" for path, kind in mounts.items())
     )
-    monkeypatch.setattr("litefs_django._litefs.system.mount_table.MOUNTINFO", tmp_path / "mounts")
+    monkeypatch.setattr("litefs_django.system.mount_table.MOUNTINFO", tmp_path / "mounts")
     configure({"DATA_PATH": "/data/litefs"})
     assert [message.id for message in check_volume(None)] == (["litefs_django.W013"] if warns else [])

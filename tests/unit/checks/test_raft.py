@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from litefs_django import conf
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.checkup import check_health
-from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_relay_port, check_supervisor
-from litefs_django._litefs.health.facts import gather_facts
-from litefs_django._litefs.install import extras
-from litefs_django._litefs.peers.control import ControlServer
 from litefs_django.checks import caches_sessions_uploads, configuration, machine
+from litefs_django.checks.running.checkup import check_health
+from litefs_django.checks.running.local_checkup import LocalState, check_relay_port, check_supervisor
+from litefs_django.cluster.peers.control import ControlServer
+from litefs_django.conf import site_conf
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.facts import gather_facts
+from litefs_django.system import extras
 from tests.support.machine import ROOT, SECRET, free_ports
-from tests.unit._litefs.raft.test_lease_status import state_json
-from tests.unit._litefs.replication.test_unreplicated import save, write_ltx
 from tests.unit.checks.registered import run_check
+from tests.unit.cluster.raft.test_lease_status import state_json
+from tests.unit.cluster.replication.test_unreplicated import save, write_ltx
 from tests.unit.configuring import OURS, TWO_NODES, Configure, ids, run
 
 
@@ -153,7 +153,7 @@ def test_litefs_run_options_for_witness(configure: Configure) -> None:
     configure(raft(3, WITNESS=True))
     with pytest.raises(CommandError, match=r'a witness \("WITNESS": True\)\. Start it with: litefs_run --witness$'):
         call_command("litefs_run", "true")
-    finding = check_supervisor(conf.read(), LocalState(None, "none"))
+    finding = check_supervisor(site_conf.read(), LocalState(None, "none"))
     assert finding.level == "warning"
     assert "mount" not in finding.message
     assert finding.hint == "Run: manage.py litefs_run --witness"

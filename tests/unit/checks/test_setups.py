@@ -14,10 +14,10 @@ from django.conf import settings as site_settings
 from django.core.management import call_command
 from pytest_django import Settings
 
-from litefs_django import conf
 from litefs_django.checks.caches_sessions_uploads import upload_warnings
 from litefs_django.checks.configuration import check_settings, check_voters, engine_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
+from litefs_django.conf import site_conf
 from tests.unit.configuring import OURS, TWO_NODES, Configure
 
 STOCK = "django.db.backends.sqlite3"
@@ -31,13 +31,13 @@ DEPLOY = {"MACHINES": {"a": "root@127.0.0.1"}}
     [
         (DISABLED, STOCK, {}, Setup.BEFORE_DEPLOY),
         (DISABLED, STOCK, {"WORKERS": []}, Setup.BEFORE_DEPLOY),
-        (TWO_NODES, conf.ENGINE, DEPLOY, Setup.DEPLOYED),
-        ({}, conf.ENGINE, {}, Setup.BY_HAND),
+        (TWO_NODES, site_conf.ENGINE, DEPLOY, Setup.DEPLOYED),
+        ({}, site_conf.ENGINE, {}, Setup.BY_HAND),
         (TWO_NODES | DISABLED, STOCK, {}, Setup.BY_HAND),
-        (TWO_NODES | DISABLED, conf.ENGINE, {"WORKERS": []}, Setup.BY_HAND),  # with options for litefs_local
-        (OWN, conf.ENGINE, {}, Setup.OWN_LITEFS),
-        (OWN | DISABLED, conf.ENGINE, {}, Setup.OWN_LITEFS),
-        ({"FORWARDING": "replay"} | DISABLED, conf.ENGINE, {}, Setup.OWN_LITEFS),
+        (TWO_NODES | DISABLED, site_conf.ENGINE, {"WORKERS": []}, Setup.BY_HAND),  # with options for litefs_local
+        (OWN, site_conf.ENGINE, {}, Setup.OWN_LITEFS),
+        (OWN | DISABLED, site_conf.ENGINE, {}, Setup.OWN_LITEFS),
+        ({"FORWARDING": "replay"} | DISABLED, site_conf.ENGINE, {}, Setup.OWN_LITEFS),
     ],
 )
 def test_the_setup(
@@ -77,8 +77,8 @@ def site(tmp_path: Path, settings: Settings) -> Path:
 @pytest.mark.parametrize(
     ("litefs", "engine", "right", "wrong"),
     [
-        (TWO_NODES, conf.ENGINE, ['LITEFS["SHARED'], ["DEPLOY", "litefs_deploy"]),
-        (OWN, conf.ENGINE, ["DatabaseStorage"], ["SHARED_DIRECTORIES", "BACKUP", "litefs_deploy"]),
+        (TWO_NODES, site_conf.ENGINE, ['LITEFS["SHARED'], ["DEPLOY", "litefs_deploy"]),
+        (OWN, site_conf.ENGINE, ["DatabaseStorage"], ["SHARED_DIRECTORIES", "BACKUP", "litefs_deploy"]),
     ],
     ids=["by hand", "own LiteFS"],
 )

@@ -11,13 +11,13 @@ import pytest
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
-from litefs_django import conf
-from litefs_django._litefs.supervisor.processes.secret_keys import are_compatible
-from litefs_django._litefs.system import supervised
 from litefs_django.checks.forwarding import MIDDLEWARE
 from litefs_django.checks.starting import refusals, secret_key_hashes
+from litefs_django.conf import site_conf
+from litefs_django.conf.media_root import SHARES_MEDIA_ROOT
 from litefs_django.db.disabled_node import plain_path
-from litefs_django.media_root import SHARES_MEDIA_ROOT
+from litefs_django.ipc import supervised
+from litefs_django.supervisor.processes.secret_keys import are_compatible
 from tests.unit.configuring import ONE_NODE, OURS, TWO_NODES, Configure, ids
 
 ELECTED = {key: value for key, value in TWO_NODES.items() if key != "PRIMARY"}
@@ -34,7 +34,7 @@ def site(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def refused(*, restores: bool = False) -> list[str]:
-    messages = list(refusals(conf.read(), restores=restores))
+    messages = list(refusals(site_conf.read(), restores=restores))
     assert all(message.is_serious() for message in messages)
     return ids(messages)
 
@@ -149,7 +149,7 @@ def test_a_stopped_node_opens_no_plain_file(
     configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, litefs: dict[str, Any], is_node: bool
 ) -> None:
     configure(litefs | {"ENABLED": False, "DATA_PATH": tmp_path / "data"})
-    monkeypatch.setattr(conf, "is_test_run", lambda: False)
+    monkeypatch.setattr(site_conf, "is_test_run", lambda: False)
     plain = tmp_path / "db.sqlite3"
     assert plain_path("default", OURS) == plain
     (tmp_path / "data/dbs/db.sqlite3").mkdir(parents=True)

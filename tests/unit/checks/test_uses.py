@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from pytest_django import Settings
 
-from litefs_django import conf
 from litefs_django.checks import uses
 from litefs_django.checks.caches_sessions_uploads import cache_warnings
+from litefs_django.conf import site_conf
 from tests.unit.configuring import ids
 
 LOCAL = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
@@ -99,10 +99,10 @@ def test_modules_that_only_a_server_imports(
     (tmp_path / f"{module}.py").write_text("urlpatterns = Limit = []")
     monkeypatch.syspath_prepend(tmp_path)
     setattr(settings, name, module if name == "ROOT_URLCONF" else [f"{module}.Limit"])
-    monkeypatch.setattr(conf, "is_enabled", lambda: True)
+    monkeypatch.setattr(site_conf, "is_enabled", lambda: True)
     uses.cache_user("default")
     assert module not in sys.modules
 
-    monkeypatch.setattr(conf, "is_enabled", lambda: False)
+    monkeypatch.setattr(site_conf, "is_enabled", lambda: False)
     uses.cache_user("default")
     assert sys.modules.pop(module, None)

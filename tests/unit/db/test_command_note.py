@@ -8,7 +8,7 @@ import pytest
 from django.core.management.base import BaseCommand
 from django.db import connections
 
-from litefs_django._litefs.config.settings import Node
+from litefs_django.conf.settings import Node
 from litefs_django.db.command_note import add_command_note, format_note
 from litefs_django.exceptions import NotPrimaryError
 

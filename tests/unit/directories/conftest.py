@@ -18,7 +18,7 @@ from litefs_django.directories.store import Store
 def store(tmp_path: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     """An empty shared directory in a plain database file, without a mount."""
     monkeypatch.setattr(
-        "litefs_django.conf.get_settings", lambda: SimpleNamespace(data_path=tmp_path, run_path=tmp_path)
+        "litefs_django.conf.site_conf.get_settings", lambda: SimpleNamespace(data_path=tmp_path, run_path=tmp_path)
     )
     with django_db_blocker.unblock(), database.plain_file(tmp_path / database.NAME):
         store = Store(MEDIA)

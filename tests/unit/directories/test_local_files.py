@@ -11,10 +11,10 @@ from unittest.mock import DEFAULT, Mock
 
 import pytest
 
-from litefs_django._litefs import shared_mounts
 from litefs_django.directories import calls, copying, database, local_files
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import PART_SIZE, Store
+from litefs_django.ipc import shared_mounts
 from tests.unit.directories.conftest import content_of
 
 

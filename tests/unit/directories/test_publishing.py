@@ -48,7 +48,7 @@ def media(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Pat
     settings.STATICFILES_DIRS = [tmp_path / "static", real]
     shared = [("media", tmp_path / "media"), ("second", tmp_path / "second")]
     conf = SimpleNamespace(is_enabled=lambda: True, get_settings=lambda: SimpleNamespace(shared_directories=shared))
-    monkeypatch.setattr(publishing, "conf", conf)
+    monkeypatch.setattr(publishing, "site_conf", conf)
     # So that both are restored.
     monkeypatch.setattr(static, "Path", Path)
     monkeypatch.setattr(FileSystemStorage, "_open", vars(FileSystemStorage)["_open"])

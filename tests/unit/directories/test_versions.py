@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup.store import BackupStore, database_url
 from litefs_django.directories import copying, database, primary_tree
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Tree, new_id
 from tests.released import frozen
 from tests.support.damage import execute
-from tests.unit._litefs.backup.transactions import restored
+from tests.unit.backup.transactions import restored
 from tests.unit.directories.conftest import content_of, write_version_1
 from tests.unit.directories.test_file_system import Mount, about, raises_errno
 

@@ -18,13 +18,16 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory
 
-from litefs_django import conf, node
-from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import LiteFSSettings, Node
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import flow_runner, http_client, local_caches, log, routing, sending
+from litefs_django.forwarding import flow_runner, log, routing, sending
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.transport import (
+from litefs_django.forwarding.running import local_caches
+from litefs_django.forwarding.wire import http_client
+from litefs_django.forwarding.wire.transport import (
     ConnectionLost,
     NotSent,
     OutgoingRequest,
@@ -56,7 +59,7 @@ class Site:
         self.run_path.mkdir()
         self._this = "web1"
         self._django_settings = settings
-        self._get_settings = conf.get_settings
+        self._get_settings = site_conf.get_settings
         self._settings: dict[str, LiteFSSettings] = {}
         settings.ROOT_URLCONF = __name__
         settings.LITEFS = {"NODE": "web1", "NODES": NODES, "LEADER_ELECTION": "raft", "SECRET": SECRET}
@@ -66,8 +69,8 @@ class Site:
         monotonic = time.monotonic
         monkeypatch.setattr(time, "monotonic", lambda: monotonic() + self.slept)
         monkeypatch.setattr(flow_runner, "time", SimpleNamespace(sleep=self._sleep))
-        monkeypatch.setattr(conf, "databases", lambda: {"default": OURS})  # other tests leave one in memory
-        monkeypatch.setattr(conf, "get_settings", self._own_settings)
+        monkeypatch.setattr(site_conf, "databases", lambda: {"default": OURS})  # other tests leave one in memory
+        monkeypatch.setattr(site_conf, "get_settings", self._own_settings)
         monkeypatch.setattr(node, "primary", self._primary)
         monkeypatch.setattr(node, "is_primary", lambda: self.script[0][0] == self._this)
         monkeypatch.setattr(node, "write_obstacle", lambda: None)

@@ -15,10 +15,10 @@ from django.db import OperationalError
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
-from litefs_django import conf
-from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
+from litefs_django.cluster.standby.received_file import ReceivedFileWriter
+from litefs_django.conf import site_conf
 from litefs_django.db import current_request
-from litefs_django.forwarding import log, receiving, signing, waiting
+from litefs_django.forwarding import log, receiving, waiting
 from litefs_django.forwarding.blocking_steps import (
     Forward,
     ReadBody,
@@ -30,8 +30,9 @@ from litefs_django.forwarding.blocking_steps import (
     Steps,
 )
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
-from litefs_django.forwarding.transport import NotSent, PrimaryResponse
+from litefs_django.forwarding.wire import signing
+from litefs_django.forwarding.wire.signing import HOP, REFUSAL, Signer
+from litefs_django.forwarding.wire.transport import NotSent, PrimaryResponse
 from tests.support.machine import SECRET
 
 NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
@@ -68,7 +69,7 @@ def advance(steps: Steps[HttpResponseBase], result: object = None) -> Step:
 def find_primary(steps: Steps[HttpResponseBase], name: str = "web2") -> Step:
     """Run the steps until the primary is known."""
     assert isinstance(advance(steps), ReadMount)
-    return advance(steps, conf.get_settings().cluster.get(name))
+    return advance(steps, site_conf.get_settings().cluster.get(name))
 
 
 def forward(steps: Steps[HttpResponseBase]) -> Forward:
@@ -103,7 +104,7 @@ def unreachable(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
                 step = steps.throw(NotSent("Connection refused"))
             else:
                 time.sleep(step.seconds if isinstance(step, Sleep) else 0)
-                step = advance(steps, conf.get_settings().cluster.get("web2"))
+                step = advance(steps, site_conf.get_settings().cluster.get("web2"))
         except StopIteration as end:
             response: HttpResponseBase = end.value
             return response
@@ -263,7 +264,7 @@ def test_slow_view_on_the_primary_does_not_block_other_requests(settings: Any, m
     forward(slow)
     assert isinstance(slow.throw(NotSent("Connection refused")), Sleep)
     assert isinstance(slow.send(None), ReadMount)
-    sent = advance(slow, conf.get_settings().cluster.get("web2"))
+    sent = advance(slow, site_conf.get_settings().cluster.get("web2"))
     assert isinstance(sent, Forward)
     sent.outgoing.on_connected()
     forward(other)

@@ -15,10 +15,10 @@ from django.test import RequestFactory
 from django.utils.translation import gettext_lazy
 
 from litefs_django import CommitOutcomeUnknown
-from litefs_django._litefs import overload
 from litefs_django.decorators import runs_on_primary
 from litefs_django.forwarding import function_caller, function_calls
-from litefs_django.forwarding.transport import PrimaryResponse
+from litefs_django.forwarding.wire.transport import PrimaryResponse
+from litefs_django.ipc import overload
 from tests.support.machine import SECRET
 
 
@@ -115,7 +115,7 @@ def test_other_responses(response: HttpResponse, message: str, monkeypatch: pyte
 def test_the_subject_of_an_error(monkeypatch: pytest.MonkeyPatch, subject: str | None, named: str) -> None:
     """The primary is faked, because only the message is tested."""
     monkeypatch.setattr(function_caller, "forwarding_problems", lambda settings: [])
-    monkeypatch.setattr("litefs_django.forwarding.other_databases.track_commits", lambda: None)
+    monkeypatch.setattr("litefs_django.forwarding.running.other_databases.track_commits", lambda: None)
     monkeypatch.setattr(function_caller, "run_steps", lambda steps, respond: HttpResponse(status=403))
     with pytest.raises(Exception, match=f"^{named} was not called"):
         function_caller.call("shop:pay", [], {}, subject=subject)
@@ -129,7 +129,7 @@ def test_a_caller_does_not_wait_for_what_its_own_query_blocks(
     response = HttpResponse('{"result": 1}', content_type=function_calls.CONTENT_TYPE)
     cookie = Mock()
     monkeypatch.setattr(function_caller, "forwarding_problems", lambda settings: [])
-    monkeypatch.setattr("litefs_django.forwarding.other_databases.track_commits", lambda: None)
+    monkeypatch.setattr("litefs_django.forwarding.running.other_databases.track_commits", lambda: None)
     monkeypatch.setattr(function_caller, "run_steps", lambda steps, respond: response)
     monkeypatch.setattr(function_caller, "is_caller_reading", lambda: is_reading)
     monkeypatch.setattr("litefs_django.forwarding.read_your_writes.PositionCookie", cookie)

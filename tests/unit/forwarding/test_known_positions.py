@@ -12,16 +12,17 @@ from django.core import signing
 from django.http import HttpResponse
 from django.test import RequestFactory
 
-from litefs_django import conf, node
-from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter
+from litefs_django import node
+from litefs_django.conf import site_conf
 from litefs_django.forwarding import read_your_writes
 from litefs_django.forwarding.flow_runner import run_steps
+from litefs_django.ipc.node_file import NodeFileLeaseWriter, NodeFileWriter
 
 
 def is_behind(txid: int) -> bool:
     value = signing.dumps({"default": txid}, salt=read_your_writes._SALT)
     request = RequestFactory().get("/", headers={read_your_writes.HEADER: value})
-    settings = Mock(wraps=conf.get_settings(), all_databases=[Mock(alias="default")])
+    settings = Mock(wraps=site_conf.get_settings(), all_databases=[Mock(alias="default")])
     return run_steps(read_your_writes.PositionCookie(request, settings)._is_behind(), Mock())
 
 
@@ -59,7 +60,7 @@ def test_position_of_a_response_is_not_read(
     with closing(NodeFileWriter(tmp_path)) as node_file:
         node_file.mark_mount_up()
         NodeFileLeaseWriter(tmp_path).set_history(1)
-        cookie = read_your_writes.PositionCookie(RequestFactory().post("/"), conf.get_settings())
+        cookie = read_your_writes.PositionCookie(RequestFactory().post("/"), site_conf.get_settings())
         if has_failed_over:
             NodeFileLeaseWriter(tmp_path).set_history(2)
         state = Mock(written={"default"}, reads={}, commits={"default": Mock(find_newest_txid=lambda: 7)})

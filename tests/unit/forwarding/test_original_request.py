@@ -11,9 +11,9 @@ from django.http import HttpRequest
 from django.test import AsyncRequestFactory, override_settings
 from django.urls import get_script_prefix, set_script_prefix
 
-from litefs_django.forwarding.envelope import seal, unseal
 from litefs_django.forwarding.original_request import keep_original
-from litefs_django.forwarding.signing import HOP, Hop, Signer
+from litefs_django.forwarding.wire.envelope import seal, unseal
+from litefs_django.forwarding.wire.signing import HOP, Hop, Signer
 
 KINDS = ["wsgi", "asgi"]
 SIGNER = Signer(["a secret of the cluster that is long enough"])

@@ -14,9 +14,6 @@ from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
 
 from litefs_django import node
-from litefs_django._litefs import overload, unfinished_requests
-from litefs_django._litefs.system.node_file import NodeFileWriter
-from litefs_django._litefs.unfinished_requests import Gate, Kind
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, StandbyMissing, raise_for_request
 from litefs_django.decorators import never_repeat, runs_on_primary
@@ -25,7 +22,10 @@ from litefs_django.forwarding import error_pages, receiving, sending
 from litefs_django.forwarding.blocking_steps import ReadBody
 from litefs_django.forwarding.error_pages import ErrorPage
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.transport import PrimaryResponse
+from litefs_django.forwarding.wire.transport import PrimaryResponse
+from litefs_django.ipc import overload, unfinished_requests
+from litefs_django.ipc.node_file import NodeFileWriter
+from litefs_django.ipc.unfinished_requests import Gate, Kind
 from tests.unit.forwarding.nodes import (
     TIMEOUT,
     Answer,

@@ -12,9 +12,9 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
 from litefs_django import node
-from litefs_django._litefs.databases.positions import Position
 from litefs_django.db import current_request
 from litefs_django.forwarding import error_pages, flow, read_your_writes, routing
+from litefs_django.litefs.positions import Position
 from tests.unit.forwarding import nodes
 from tests.unit.forwarding.nodes import TIMEOUT, Site, cannot_write, is_down
 from tests.unit.forwarding.test_repeating import assert_page

@@ -12,12 +12,13 @@ import pytest
 from django.http import HttpRequest
 from django.test import RequestFactory
 
-from litefs_django import conf, node
+from litefs_django import node
+from litefs_django.conf import site_conf
 from litefs_django.forwarding import function_calls, waiting
 from litefs_django.forwarding.blocking_steps import Forward, ReadMount, Sleep, Step, WaitFor
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.transport import NotSent, PrimaryResponse
 from litefs_django.forwarding.waiting import TURNS
+from litefs_django.forwarding.wire.transport import NotSent, PrimaryResponse
 from tests.unit.forwarding.test_flow import _on_a_replica, advance  # noqa: F401
 
 urlpatterns: list[Any] = []
@@ -36,7 +37,7 @@ class Write:
         try:
             self.step = advance(self._steps, result)
             while isinstance(self.step, ReadMount):
-                self.step = advance(self._steps, conf.get_settings().cluster.get("web2"))
+                self.step = advance(self._steps, site_conf.get_settings().cluster.get("web2"))
         except StopIteration as end:
             self.step = None
             self.status = end.value.status_code

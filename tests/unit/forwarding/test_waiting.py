@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
-from litefs_django import conf, node
-from litefs_django.forwarding import slow_responses, waiting
-from litefs_django.forwarding.slow_responses import OldPrimaryTimeout
+from litefs_django import node
+from litefs_django.conf import site_conf
+from litefs_django.forwarding import waiting
 from litefs_django.forwarding.waiting import Wait
+from litefs_django.forwarding.wire import slow_responses
+from litefs_django.forwarding.wire.slow_responses import OldPrimaryTimeout
 from tests.support.machine import unresponsive_url, wait_until
 from tests.unit.forwarding.nodes import Site
 
@@ -123,7 +125,7 @@ def test_limit_only_protects_pages_that_this_node_answers(
     site: Site, monkeypatch: pytest.MonkeyPatch, litefs: dict[str, Any], has_outage: bool, has_limit: bool
 ) -> None:
     site.configure(**litefs)
-    settings = conf.get_settings()
+    settings = site_conf.get_settings()
     monkeypatch.setattr(node, "has_outage", lambda: has_outage)
     assert waiting.find_limit(settings, holds_thread=True) == (settings.max_waiting_requests if has_limit else None)
     assert waiting.find_limit(settings, holds_thread=False) is None

@@ -14,16 +14,16 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from litefs_django._litefs.backup.discovery import find_added
-from litefs_django._litefs.backup.errors import DamagedBackup
-from litefs_django._litefs.backup.store import BackupStore
-from litefs_django.db.command_output import format_size
-from litefs_django.db.moments import format_moment, parse_moment
+from litefs_django.backup.discovery import find_added
+from litefs_django.backup.errors import DamagedBackup
+from litefs_django.backup.store import BackupStore
+from litefs_django.data.moments import format_moment, parse_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, restore_tasks
-from tests.unit._litefs.backup.conftest import clock, node
-from tests.unit._litefs.backup.simulation import Clock, Node
+from litefs_django.system.formatting import format_size
+from tests.unit.backup.conftest import clock, node
+from tests.unit.backup.simulation import Clock, Node
 
 __all__ = ["clock", "node"]  # fixtures
 
@@ -203,7 +203,7 @@ def test_no_backup(tmp_path: Path) -> None:
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine of litefs_deploy. Its settings and its present migrations are fakes."""
     settings = SimpleNamespace(backup=f"file://{tmp_path}/store", mount_path=Path("/litefs"), data_path=tmp_path)
-    monkeypatch.setattr("litefs_django.conf.read", lambda: settings)
+    monkeypatch.setattr("litefs_django.conf.site_conf.read", lambda: settings)
     monkeypatch.setattr(layout, "RESTORED", tmp_path / "copies")
     monkeypatch.setattr(copies, "names", lambda: {"default": NAME})
     monkeypatch.setattr(restore_tasks, "find_later_migrations", lambda alias, copy: [])
@@ -234,7 +234,7 @@ def test_a_deploy_restores_an_added_database_that_is_named_like_an_alias(
     moment = format_moment(max(added.write(2)))
     node.stop()
     added.stop()
-    monkeypatch.setattr("litefs_django._litefs.backup.discovery.find_added", lambda url, configured: ["default"])
+    monkeypatch.setattr("litefs_django.backup.discovery.find_added", lambda url, configured: ["default"])
     restore_tasks.restore_copies(moment)
     assert (tmp_path / "copies/default").read_bytes() == added.state != node.state
 
@@ -246,7 +246,7 @@ def test_a_deploy_skips_only_an_added_database_that_the_backup_lacks(
     """A mock stands in for the damage and the full disk."""
     moment = format_moment(max(node.write(2)))
     node.stop()
-    monkeypatch.setattr("litefs_django._litefs.backup.discovery.find_added", lambda url, configured: ["acme"])
+    monkeypatch.setattr("litefs_django.backup.discovery.find_added", lambda url, configured: ["acme"])
     assert "Warning: acme stays as it is." in str(restore_tasks.restore_copies(moment)["lines"])
     monkeypatch.setattr(restore_tasks, "_restore", Mock(side_effect=["restored", DamagedBackup("It is damaged")]))
     assert "Warning: acme stays as it is." in str(restore_tasks.restore_copies(moment)["lines"])

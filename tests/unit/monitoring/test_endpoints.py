@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.test import RequestFactory
 
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.litefs.positions import Position
 from litefs_django.monitoring.endpoints import access_problem, find_endpoint
 from litefs_django.monitoring.health_checks import _role_fault
 from tests.support.machine import SECRET

@@ -13,9 +13,9 @@ import pytest
 from prometheus_client import REGISTRY
 
 from litefs_django import metrics  # noqa: F401  # importing it registers the metrics
-from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.facts import Facts
+from litefs_django.conf.parse import parse_settings
+from litefs_django.health.facts import Facts
+from litefs_django.health.status.results import NodeStatus
 from litefs_django.monitoring.node_metrics import NodeCollector
 from tests.support.fork_server import FORKED
 from tests.support.machine import ROOT

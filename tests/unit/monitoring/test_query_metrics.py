@@ -9,8 +9,8 @@ import pytest
 from django.db import connection as default_connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from litefs_django._litefs.system import metric_locks
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.system import metric_locks
+from litefs_django.system.threads import run_in_thread
 from tests.support.interrupts import Interrupter
 from tests.unit.database import django_db_setup
 

@@ -16,7 +16,7 @@ from django.dispatch import Signal
 
 import litefs_django
 from litefs_django import decorators, signals
-from litefs_django._litefs.config import settings as config
+from litefs_django.conf import settings as config
 from litefs_django.deploy.common.configuration import DeploySettings
 from tests.support.machine import ROOT
 from tests.support.markdown import section

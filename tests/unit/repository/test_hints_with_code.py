@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from tests.support.machine import ROOT
-from tests.unit.deploy.test_hints import CASES
+from tests.unit.deploy.review.test_hints import CASES
 
 _ASSIGNMENT = re.compile(r"\b[A-Z][A-Z_]{3,}(\[\S*\])* [+|]?= ")
 # The hints that are not in CASES, with the test that applies each.

@@ -7,7 +7,7 @@ from configparser import ConfigParser
 
 import pytest
 
-from litefs_django._litefs.install.extras import REQUIREMENTS
+from litefs_django.system.extras import REQUIREMENTS
 from tests.support.machine import ROOT
 from tests.support.markdown import section
 from tests.system.package.description import for_pypi, relative_links

@@ -10,13 +10,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.raft import in_sync_tracker, raft_file
-from litefs_django._litefs.replication import unreplicated, unreplicated_saver
-from litefs_django._litefs.start import launch
-from litefs_django._litefs.supervisor.processes import on_primary
-from litefs_django._litefs.synchronous import spool
-from litefs_django._litefs.system import file_lock, readers_file
+from litefs_django.cluster.raft import in_sync_tracker, raft_file
+from litefs_django.cluster.replication import unreplicated, unreplicated_saver
+from litefs_django.cluster.standby import spool
+from litefs_django.ipc import readers_file, unfinished_requests
+from litefs_django.supervisor.processes import on_primary
+from litefs_django.supervisor.start import launch
+from litefs_django.system import file_lock
 from tests.released import LAST, unpack
 from tests.support.variants import runs_last_release
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from litefs_django._litefs import overload
+from litefs_django.ipc import overload
 from tests.support.applications import web_server
 from tests.unit.server.conftest import PLACES, Server, Start
 from tests.unit.server.site import PIECE

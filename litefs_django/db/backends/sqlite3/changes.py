@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.system.interrupts import run_with_cleanup
 
 _HEADER = struct.Struct("=8xI4xI12x8s")  # of the WAL index: changes, frames and salt
 _POSITION_SIZE = 34  # bytes; Linux asks LiteFS for the file's size before any longer read

@@ -14,12 +14,12 @@ from typing import Any
 
 from django.db.backends.sqlite3 import _functions
 
-from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
 from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.idle_closing import IdleCloser
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend, page_count
+from litefs_django.system.interrupts import run_locked, run_with_cleanup
 
 # sqlite3's own versions of what GuardedConnection overrides.
 _create_cursor: Any = sqlite3.Connection.cursor

@@ -8,8 +8,8 @@ from typing import Any
 
 from django.db.backends.sqlite3 import creation
 
-from litefs_django import conf
-from litefs_django._litefs.system.paths import exists
+from litefs_django.conf import site_conf
+from litefs_django.system.paths import exists
 
 
 class DatabaseCreation(creation.DatabaseCreation):
@@ -21,8 +21,8 @@ class DatabaseCreation(creation.DatabaseCreation):
         name: str = super()._get_test_db_name()  # type: ignore[misc]
         if self.is_in_memory_db(name):
             return name
-        if not conf.is_enabled():
-            return str(conf.in_base_directory(name))
+        if not site_conf.is_enabled():
+            return str(site_conf.in_base_directory(name))
         return str(self.connection.get_litefs_settings().mount_path / name)
 
     def test_db_signature(self) -> tuple[Any, ...]:

@@ -14,20 +14,20 @@ from urllib.parse import quote
 from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django import metrics
-from litefs_django._litefs.config.directories import is_disk_full
-from litefs_django._litefs.config.own_litefs import mount_of
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.config.validators import database_name_problem
-from litefs_django._litefs.databases.mount import WRITABLE, LiteFSMount
-from litefs_django._litefs.databases.transaction_files import find_last_txid
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.synchronous.received_file import ReceivedFile
-from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
-from litefs_django._litefs.system.readers_file import ReadersFile
-from litefs_django._litefs.system.write_counters import WriteCounters, writes_path
+from litefs_django.cluster.standby.received_file import ReceivedFile
+from litefs_django.conf.directories import is_disk_full
+from litefs_django.conf.own_litefs import mount_of
+from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.conf.validators import database_name_problem
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.db.command_note import add_command_note
 from litefs_django.exceptions import NotPrimaryError
+from litefs_django.ipc.node_file import NodeFile, is_litefs_up
+from litefs_django.ipc.readers_file import ReadersFile
+from litefs_django.ipc.write_counters import WriteCounters, writes_path
+from litefs_django.litefs.mount import WRITABLE, LiteFSMount
+from litefs_django.litefs.transaction_files import find_last_txid
+from litefs_django.system.errors import MountError
 
 # One reader for all connections of a process.
 _node_file = lru_cache(maxsize=None)(NodeFile)

@@ -6,9 +6,9 @@ import sqlite3
 from typing import Any
 from weakref import ref
 
-from litefs_django._litefs.system.interrupts import run_if_free
 from litefs_django.db.backends.sqlite3.guards import ConnectionGuards
 from litefs_django.db.backends.sqlite3.role_tracking import Change
+from litefs_django.system.interrupts import run_if_free
 
 
 class IdleCloser:

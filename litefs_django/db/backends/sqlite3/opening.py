@@ -15,11 +15,7 @@ from typing import Any
 
 from django.db.backends.sqlite3._functions import register as register_functions  # type: ignore[import-untyped]
 
-from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT, is_own_litefs
-from litefs_django._litefs.errors import OTHER_SUPERVISOR, MountError
-from litefs_django._litefs.system.interrupts import run_locked
-from litefs_django._litefs.system.mount_table import litefs_devices
-from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
+from litefs_django.conf.own_litefs import RUN_PATH_HINT, is_own_litefs
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error
@@ -27,6 +23,10 @@ from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.watcher import as_deleted_error, get_watcher
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
 from litefs_django.db.backends.sqlite3.writing.group_queue import GroupQueue
+from litefs_django.ipc.node_file import ACCESS_HINT, is_litefs_up
+from litefs_django.system.errors import OTHER_SUPERVISOR, MountError
+from litefs_django.system.interrupts import run_locked
+from litefs_django.system.mount_table import litefs_devices
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768

@@ -15,9 +15,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
+from litefs_django.system.interrupts import run_locked, run_with_cleanup
 
 _MAX_UNUSED = 10  # per database, once the pool has _MANY connections: each needs several file descriptors
 _MANY = 48  # unused connections in all; a busy server needs one for each thread, or it keeps opening new ones

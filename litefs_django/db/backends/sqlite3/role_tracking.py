@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from litefs_django._litefs.synchronous.received_file import ReceivedFile
-from litefs_django._litefs.system.node_file import boottime_ns, is_litefs_up
+from litefs_django.cluster.standby.received_file import ReceivedFile
 from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection
+from litefs_django.ipc.node_file import boottime_ns, is_litefs_up
 
 # The generation of an unusable connection. No supervisor ever writes it, so the one comparison with the node file that
 # precedes each read (cursor.py) also finds such a connection.

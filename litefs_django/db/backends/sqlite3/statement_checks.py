@@ -9,10 +9,10 @@ from threading import RLock
 from typing import Any, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3 import sql_parser
 from litefs_django.db.backends.sqlite3.connection_state import Setup
 from litefs_django.db.backends.sqlite3.sql_parser import Pragma, StatementKind
+from litefs_django.system.interrupts import run_locked, run_with_cleanup
 
 # A query without rows, in place of a PRAGMA that must not run.
 _NOTHING = "SELECT NULL LIMIT 0"

@@ -14,10 +14,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from weakref import ref
 
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.system.file_lock import writer_lock_path
-from litefs_django._litefs.system.interrupts import run_locked
-from litefs_django._litefs.system.threads import Loop
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
@@ -27,6 +24,9 @@ from litefs_django.db.backends.sqlite3.reading.long_reads import LongReads
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing import stray_locks
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
+from litefs_django.system.file_lock import writer_lock_path
+from litefs_django.system.interrupts import run_locked
+from litefs_django.system.threads import Loop
 
 # Seconds.
 _INTERVAL = 1.0

@@ -13,7 +13,7 @@ from pathlib import Path
 SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
 
 _PARTIAL_COPY = ".litefs-partial-copy"
-_SHARED_MOUNT = b" - fuse litefs_directory "  # with SOURCE of _litefs/shared_mounts.py, which the .pyz lacks
+_SHARED_MOUNT = b" - fuse litefs_directory "  # with SOURCE of ipc/shared_mounts.py, which the .pyz lacks
 _JOURNAL_NAME = re.compile(f"(?P<database>.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})")
 # From renameat2(2), which Python does not provide.
 _AT_FDCWD = -100

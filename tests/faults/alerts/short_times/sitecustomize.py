@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 import sys
 
-if "litefs_django._litefs.supervisor" in sys.orig_argv:
-    from litefs_django._litefs.alerts import times
-    from litefs_django._litefs.health import backup
+if "litefs_django.supervisor" in sys.orig_argv:
+    from litefs_django.alerts import times
+    from litefs_django.health import backup
 
     times.INTERVAL = times.IDLE_INTERVAL = times.HEARTBEAT = backup._PATIENCE = 2.0
     times.RESTART = times.LONGEST_DELAY = 6.0

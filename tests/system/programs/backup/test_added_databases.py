@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import pytest
 
-from litefs_django._litefs.backup.records import Mark, write_mark
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup.records import Mark, write_mark
+from litefs_django.backup.store import BackupStore, database_url
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.connections import run_python
 from tests.support.damage import execute

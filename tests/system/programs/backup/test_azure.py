@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup import owner
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup import owner
+from litefs_django.backup.store import BackupStore, database_url
 from tests.support.machine import built_once, conda_package, free_ports, wait_until
-from tests.unit._litefs.backup.scenario import check, play
+from tests.unit.backup.scenario import check, play
 
 VERSION = "3.37.0"
 ACCOUNT, KEY = "tests", base64.b64encode(b"of the tests").decode()

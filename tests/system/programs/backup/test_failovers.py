@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.store import BackupStore
+from litefs_django.backup.store import BackupStore
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node
 from tests.system.programs.backup.litestream import litestream_restore
-from tests.unit._litefs.backup.transactions import restored
+from tests.unit.backup.transactions import restored
 
 pytestmark = [pytest.mark.timeout(1200)]
 

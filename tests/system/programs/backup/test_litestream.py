@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup import owner
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.maintenance import Maintenance
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup import owner
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.maintenance import Maintenance
+from litefs_django.backup.store import BackupStore, database_url
 from tests.system.programs.backup.litestream import litestream_restore
-from tests.unit._litefs.backup.simulation import Node
-from tests.unit._litefs.backup.transactions import Transactions, in_rollback_mode, restored, split
+from tests.unit.backup.simulation import Node
+from tests.unit.backup.transactions import Transactions, in_rollback_mode, restored, split
 
 
 def change(database: Path, choose: random.Random) -> None:

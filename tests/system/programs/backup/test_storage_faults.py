@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.errors import NotInBackup
-from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django.backup.catalog import Catalog
+from litefs_django.backup.errors import NotInBackup
+from litefs_django.backup.overview import overview
+from litefs_django.backup.store import BackupStore, database_url
 from tests.support.backups import backup_status, wait_until_stored
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
@@ -22,7 +22,7 @@ from tests.support.node import DATABASE, Node
 from tests.support.variants import exhaustive
 from tests.support.verdicts import check_duration
 from tests.system.programs.backup.object_storage import FaultyProxy, ObjectStorage, away, full, slow
-from tests.unit._litefs.backup.transactions import restored
+from tests.unit.backup.transactions import restored
 
 MAX_WRITE = 4.0  # seconds, on a busy machine. A write that waits for the storage would need much longer.
 

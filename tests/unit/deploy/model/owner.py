@@ -16,7 +16,6 @@ from typing import IO, Any
 
 import pytest
 
-from litefs_django._litefs.system import waiting
 from litefs_django.deploy.commands import dispatch, interruption, shipping, status
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
@@ -28,6 +27,7 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.management.commands import litefs_deploy
+from litefs_django.system import waiting
 from tests.unit.deploy.model.world import DOMAIN, MIGRATIONS, Died, Failed, Vanished, World, pack, settings_text
 
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.commands import dispatch
 from litefs_django.deploy.common.intent import as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.health.rules import Rule
 from litefs_django.management.commands import litefs_deploy
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import DIES, RESTORE, VANISHES, advice, interrupted, power_on, prepare

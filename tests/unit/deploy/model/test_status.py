@@ -14,12 +14,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.health.rules import Rule
-from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.commands import status
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, DAILY
 from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.health.rules import Rule
+from litefs_django.system.threads import run_in_thread
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_advice import reinstall
 from tests.unit.deploy.model.test_interruptions import RESTORE, VANISHES, interrupted, prepare

@@ -14,10 +14,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.install import binary
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, CopiedFile, KeptCopy
 from litefs_django.deploy.layout import HOST_SUFFIX, MACHINE_FORMAT, OLDEST_MACHINE_FORMAT, RESULT
 from litefs_django.deploy.packing.release import Release
+from litefs_django.litefs.install import binary
 
 DOMAIN = "site.test"
 # The migrations of each version of the code. A and Z serve first. F does not start, and neither does G.

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.peers.certificates import issue_for_https
+from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy import layout
 from litefs_django.deploy.records import probes
 from litefs_django.deploy.records.plan import Verdict

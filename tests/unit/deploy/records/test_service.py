@@ -10,7 +10,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.on_machine import dns_link
@@ -18,6 +17,7 @@ from litefs_django.deploy.records import name_servers, service, upkeep
 from litefs_django.deploy.records.files import Briefing, Config, State, may_change
 from litefs_django.deploy.records.plan import Record, Verdict
 from litefs_django.deploy.records.request import Listing
+from litefs_django.health.supervisor_status import SupervisorStatus
 
 A, B = "192.0.2.1", "192.0.2.2"
 CONFIG = Config(provider="p", options={}, ttl=60, zones={"a.test": "a.test"}, machines={"a": [A], "b": [B]}, node="a")

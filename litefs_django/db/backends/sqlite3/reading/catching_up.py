@@ -20,17 +20,17 @@ from django.core.signals import request_started
 from django.db.utils import OperationalError
 from django.dispatch import receiver
 
-from litefs_django import conf
-from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
-from litefs_django._litefs.databases.positions import Positions, has_reached
-from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.supervised import is_supervised
+from litefs_django.conf import site_conf
+from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.db import loading
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql
+from litefs_django.ipc.supervised import is_supervised
+from litefs_django.litefs.positions import Positions, has_reached
+from litefs_django.system.errors import LiteFSError
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.peers.litefs_api import LiteFSClient
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+    from litefs_django.litefs.api import LiteFSClient
 
 # Seconds.
 FRESH_FOR = 1.0
@@ -60,7 +60,7 @@ def wait_if_due(connection: Any, sql: str, is_reading: IsReading) -> None:
     if time.monotonic() < _next_check:
         return
     is_own_command = len(sys.argv) > 1 and sys.argv[1].startswith("litefs_")
-    if is_own_command or is_supervised() or conf.is_test_run():
+    if is_own_command or is_supervised() or site_conf.is_test_run():
         _exempt_process()
     elif _must_be_current(connection, sql):
         _wait(connection.database_file, is_reading)
@@ -105,7 +105,7 @@ def _wait(file: DatabaseFile, is_reading: IsReading) -> None:
 
 def _catch_up(file: DatabaseFile, deadline: float, is_reading: IsReading) -> None:
     """Wait for the transactions that the primary has now. Raise _NotCurrent or LiteFSError."""
-    from litefs_django._litefs.peers.peers import peers_from_settings  # needs Linux
+    from litefs_django.cluster.peers.peers import peers_from_settings  # needs Linux
 
     if is_reading(file):
         # LiteFS would wait for that read, as in a loop over iterator(), even before it connects to a new primary.

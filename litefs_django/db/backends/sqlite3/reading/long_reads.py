@@ -25,14 +25,14 @@ from weakref import ref
 
 import django
 
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.system.interrupts import run_if_free
-from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
-from litefs_django._litefs.system.waiting import wait_for
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.log import logger
 from litefs_django.exceptions import ReadCanceled
+from litefs_django.ipc.readers_file import LONG_READ, ReadersFile
+from litefs_django.system.errors import LiteFSApiError
+from litefs_django.system.interrupts import run_if_free
+from litefs_django.system.waiting import wait_for
 
 # Seconds.
 _REPORT = 1.2  # lifetime of a long read's report, which the watcher repeats each second
@@ -258,8 +258,8 @@ class LongReads:
 
     def _is_replication_blocked(self) -> bool:
         # Most processes never need these modules.
-        from litefs_django._litefs.peers.litefs_api import LiteFSClient
-        from litefs_django._litefs.peers.peers import local_litefs_url
+        from litefs_django.cluster.peers.peers import local_litefs_url
+        from litefs_django.litefs.api import LiteFSClient
 
         try:
             return LiteFSClient(local_litefs_url(self._settings)).waits_for_readers()

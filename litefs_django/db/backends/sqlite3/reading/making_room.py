@@ -2,7 +2,7 @@
 
 LiteFS applies a transaction, connects to a primary and changes its role only at a moment when no connection on this
 machine reads from the database. It has no queue, so reads that overlap would keep it out for as long as they last
-(v0.5.14, db.go: AcquireWriteLock). `_litefs/replication/DESIGN.md` explains the times.
+(v0.5.14, db.go: AcquireWriteLock). `cluster/replication/DESIGN.md` explains the times.
 
 A *pause* is a time in which new reads wait. Each process computes the pauses from the same shared times, so they
 coincide on the whole machine. A long pause is *futile* while a read runs that would outlast it (`long_reads.py`).
@@ -16,12 +16,12 @@ import time
 from asgiref.sync import SyncToAsync
 from django.db import connections
 
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
-from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
+from litefs_django.ipc.node_file import NOT_WAITING, NodeFile, boottime_ns
+from litefs_django.ipc.readers_file import LONG_READ, ReadersFile
+from litefs_django.system.errors import MountError
 
 # Seconds.
 _SHORT_CYCLE = 1.0

@@ -26,11 +26,11 @@ from urllib.parse import quote
 from django.core.signals import request_started
 from django.dispatch import receiver
 
-from litefs_django._litefs.databases.mount import WRITABLE
-from litefs_django._litefs.system.interrupts import run_if_free, run_locked, run_with_cleanup, start_thread
-from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
 from litefs_django.db.backends.sqlite3.changes import FileHandle
 from litefs_django.db.log import logger
+from litefs_django.ipc.node_file import NOT_WAITING, NodeFile, boottime_ns
+from litefs_django.litefs.mount import WRITABLE
+from litefs_django.system.interrupts import run_if_free, run_locked, run_with_cleanup, start_thread
 
 _MAX_AGE_NS = 50_000_000  # of a read transaction
 _GAP_INTERVAL_NS = 1_000_000_000

@@ -12,10 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from litefs_django import metrics
-from litefs_django._litefs.databases.transaction_files import follow_files, has_file, is_end_of_wal
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.synchronous.received_file import ReceivedFile
-from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django.cluster.standby.received_file import ReceivedFile
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import CommitLost, LiteFSUnavailable
@@ -25,6 +22,9 @@ from litefs_django.db.backends.sqlite3.writing.failures import as_lost, as_unkno
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.litefs.transaction_files import follow_files, has_file, is_end_of_wal
+from litefs_django.system.errors import MountError
+from litefs_django.system.interrupts import run_with_cleanup
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class Commit(NamedTuple):
     is_own_txid: bool = True
 
     def wait_for_standby(self) -> None:
-        """Return once each node that could be the next primary has received it (_litefs/synchronous/).
+        """Return once each node that could be the next primary has received it (cluster/standby/).
 
         Raise CommitLost once the cluster has given it up, and CommitOutcomeUnknown if neither happens in time.
         """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 
 from litefs_django import metrics
-from litefs_django._litefs.synchronous.received_file import MAX_DATABASES, ReceivedFile, State
+from litefs_django.cluster.standby.received_file import MAX_DATABASES, ReceivedFile, State
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (

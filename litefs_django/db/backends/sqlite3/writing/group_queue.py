@@ -15,14 +15,14 @@ from functools import partial
 from typing import Any
 
 from litefs_django import metrics
-from litefs_django._litefs.system.file_lock import GIVE_UP_INTERVAL
-from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup, start_thread
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
 from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.system.file_lock import GIVE_UP_INTERVAL
+from litefs_django.system.interrupts import run_locked, run_with_cleanup, start_thread
 
 # CPU seconds after which a group takes no further statement, so that other writers get their turn. In 50 ms by the
 # clock, a busy machine runs only one or two, and all others would have to queue for the writer lock again.

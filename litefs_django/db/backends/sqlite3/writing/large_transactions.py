@@ -25,9 +25,9 @@ from contextlib import suppress
 from time import thread_time
 from typing import Protocol, TypeVar
 
-from litefs_django._litefs.databases import wal
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex, committed_frames, read_salt
+from litefs_django.litefs import wal
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ _MAX_ROW_SIZE = 1 << 20  # bytes
 
 
 class Buffer(Protocol):
-    """Keeps spilled pages away from the mount until `flush` (management/wal_buffer.py)."""
+    """Keeps spilled pages away from the mount until `flush` (data/wal_buffer.py)."""
 
     def flush(self) -> None: ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from litefs_django._litefs.synchronous.outcomes import read_outcomes
+from litefs_django.cluster.standby.outcomes import read_outcomes
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 # Seconds between two checks. A decision takes an election.

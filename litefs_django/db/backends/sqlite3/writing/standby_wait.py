@@ -1,4 +1,4 @@
-"""Waits until the standby has received what a connection has committed or read (_litefs/synchronous/)."""
+"""Waits until the standby has received what a connection has committed or read (cluster/standby/)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from litefs_django._litefs.databases.transaction_files import is_end_of_wal
-from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django._litefs.system.file_lock import commit_lock_path, has_green_threads
+from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import txids
 from litefs_django.db.backends.sqlite3.writing.outcome_wait import PAUSE, OutcomeWait, Undecided
 from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.log import logger
+from litefs_django.litefs.transaction_files import is_end_of_wal
+from litefs_django.system.errors import MountError
+from litefs_django.system.file_lock import commit_lock_path, has_green_threads
 
 # Seconds between two checks if another node has received a commit. It takes about 2 ms.
 _SHORTEST_PAUSE = 0.0003

@@ -25,7 +25,6 @@ from functools import partial
 from traceback import walk_stack
 from typing import TypeVar
 
-from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
@@ -43,6 +42,7 @@ from litefs_django.db.backends.sqlite3.writing.write_locks import (
     run_with_remaining_timeout,
 )
 from litefs_django.exceptions import NotPrimaryError
+from litefs_django.system.interrupts import run_with_cleanup
 
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ class Transaction:
         return False
 
     def _run_watched(self, statement: Callable[[], T]) -> T:
-        """Let the supervisor see if the statement hangs (_litefs/supervisor/watches/failing_writes.py)."""
+        """Let the supervisor see if the statement hangs (supervisor/watches/failing_writes.py)."""
         if not self.locks.has_writer_lock:
             return statement()
         self._role.writes_file.begin_statement()

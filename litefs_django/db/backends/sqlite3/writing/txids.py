@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from litefs_django._litefs.databases import transaction_files
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
+from litefs_django.litefs import transaction_files
 
 
 class _Match(NamedTuple):

@@ -21,13 +21,13 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django._litefs.databases import wal
-from litefs_django._litefs.system.file_lock import writer_lock_path
-from litefs_django._litefs.system.interrupts import run_with_cleanup
-from litefs_django._litefs.system.waiting import wait_for
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.log import logger
+from litefs_django.litefs import wal
+from litefs_django.system.file_lock import writer_lock_path
+from litefs_django.system.interrupts import run_with_cleanup
+from litefs_django.system.waiting import wait_for
 
 _HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
 # Positions of words in the header.

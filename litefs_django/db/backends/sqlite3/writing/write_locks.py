@@ -19,16 +19,10 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakSet, ref
 
 from litefs_django import metrics
-from litefs_django._litefs.system.file_lock import (
-    ADDED_DATABASES,
-    FileLock,
-    ShouldGiveUp,
-    commit_lock_path,
-    writer_lock_path,
-)
-from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.precedence import Precedence
+from litefs_django.system.file_lock import ADDED_DATABASES, FileLock, ShouldGiveUp, commit_lock_path, writer_lock_path
+from litefs_django.system.interrupts import run_with_cleanup
 
 T = TypeVar("T")
 

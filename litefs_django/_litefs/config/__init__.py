@@ -1,1 +1,0 @@
-"""The LITEFS setting as validated dataclasses, and the litefs.yml that follows from it."""

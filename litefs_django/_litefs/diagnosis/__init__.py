@@ -1,1 +1,0 @@
-"""The results of litefs_status and litefs_check."""

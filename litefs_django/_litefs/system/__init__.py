@@ -1,1 +1,0 @@
-"""The operating system: locks, sockets, threads, atomic writes and shared memory."""

@@ -1,0 +1,14 @@
+"""`python -m litefs_django.backup CONFIG_FILE` runs the backup process of one node."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+from litefs_django.backup.process import run
+from litefs_django.backup.process_config import BackupConfig
+
+if __name__ == "__main__":
+    # sys.exit() would wait for the copy of a large database, which is no longer needed.
+    os._exit(run(BackupConfig.read(Path(sys.argv[1]))))

@@ -1,0 +1,31 @@
+"""Configuration of the backup process, which the supervisor passes in a file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from litefs_django.system.json_records import ConfigFile
+from litefs_django.system.mutual_tls import Identity
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupConfig(ConfigFile):
+    """Configuration of one node's backup process.
+
+    - `url`, `keep`: BACKUP and BACKUP_KEEP (in seconds)
+    - `litefs_url`: URL of this node's LiteFS
+    - `others`, `identity`: the other nodes that can become the primary (Peers)
+    """
+
+    name: str
+    url: str
+    keep: float
+    databases: tuple[str, ...]
+    mount_path: Path
+    data_path: Path
+    run_path: Path
+    litefs_url: str
+    others: Mapping[str, str]
+    identity: Identity | None = None

@@ -1,0 +1,256 @@
+"""Decides if this node may take over a backup (DESIGN.md, rule 3).
+
+The rules keep out two kinds of nodes. An old disk image would make old data the backup's newest state. A copy of a
+running site would write beside the real owner. After a restart of all nodes, the owner's node has a part in the
+decision, too: `answer_claim` (DESIGN.md, "All nodes restart").
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import NoReturn
+
+from litefs_django.backup.cluster_memory import ClusterMemory
+from litefs_django.backup.comparison import Comparison, LocalData
+from litefs_django.backup.errors import IS_MOUNTED, BackupError, Refused, Waiting
+from litefs_django.backup.node_record import Memory, NodeRecord, Permit
+from litefs_django.backup.records import HEARTBEAT, SILENCE, Claim, Mark, read_claim, read_mark, write_claim
+from litefs_django.backup.store import BackupStore
+from litefs_django.litefs.transaction_files import Header
+
+_EMPTY_SIZE = 1  # pages of a database without tables
+_HANDOVER = 15.0  # seconds in which a former owner that is stopping may still write its mark
+_STEP = 5.0  # seconds between two records of the silence
+_LEAST_WATCH = 10.0  # seconds after a restart, in which an owner can repeat a heartbeat that has failed
+
+_FIX = (
+    'If this node is a copy, set LITEFS["BACKUP"] to a new URL. To get the data in the backup back, stop all nodes, '
+    "move their DATA_PATH away, and start them with `litefs_run --restore`. To make this node's data the newest "
+    "state instead, run `manage.py litefs_backups --take-over` on it."
+)
+
+
+class Safeguards:
+    """The checks for one database. They raise Refused, Waiting or another BackupError unless this node may continue.
+
+    `newest` is this node's last transaction. `silent_owners` has the tokens of the owners that were silent until they
+    counted as ended.
+    """
+
+    def __init__(self, store: BackupStore, cluster: ClusterMemory, record: NodeRecord) -> None:
+        self.silent_owners: set[str] = set()
+        self._store = store
+        self._cluster = cluster
+        self._record = record
+        self._claimed_at = -math.inf
+        self._consents: dict[str, int] = {}  # by the owner's token; the next claim overwrites the answer in the storage
+        self._watch: _SilenceWatch | None = None
+        self._seen_permit: Permit | None = None  # the one that the current check has read
+
+    def end_watch(self) -> None:
+        """Stop counting the owner's silence. The next check begins a new watch."""
+        self._watch = None
+
+    def interrupt(self) -> None:
+        """Call this while the node is not the primary: another node may then write the mark and the claim."""
+        self.end_watch()
+        self._claimed_at = -math.inf
+
+    def check_earlier_refusal(self, newest: Header) -> None:
+        """Repeat a stored refusal, unless a permit, an election or consent can end it.
+
+        The rules alone could pass later: a copy would take over while the real site restarts.
+        """
+        if not self._record.memory.refusal:
+            return
+        mark = read_mark(self._store)
+        memory = self._record.memory
+        if self._find_permit(mark, newest) is not None:
+            return
+        if mark is None:
+            self._refuse(None, memory.refusal)
+        if self._cluster.ran_beside_owner(mark):
+            return
+        if not memory.needs_consent:
+            self._refuse(mark, memory.refusal)
+        self._require_consent(mark, memory.refusal)
+
+    def check(self, mark: Mark | None, found: Comparison, newest: Header) -> None:
+        """Apply the rules, in their order of precedence."""
+        url = self._store.url
+        permit = self._find_permit(mark, newest)
+        # Each file of ours has LiteFS's checksum. No permit allows mixing them with other files.
+        if found.last_file is not None and not found.last_file.after:
+            raise BackupError(f'{url} contains the backup of another program. Set LITEFS["BACKUP"] to a new URL.')
+        # An admin has decided.
+        if permit is not None and permit.is_forced:
+            return
+        if mark is None:
+            self._check_without_owner(found, has_permit=permit is not None)
+            return
+        # A failover: the election has chosen this node's data, and has ended the owner's role.
+        if self._cluster.ran_beside_owner(mark):
+            return
+        # With a permit, the data comes from this backup, perhaps from an earlier moment, into a new cluster.
+        if permit is None:
+            self._check_data(mark, found)
+        # Even with the right data, this node may be a copy of a site that still runs.
+        if not self._watch_for_end(mark, is_restored=permit is not None):
+            raise Waiting(f"waiting up to {SILENCE:g} s to see if {mark.node} still writes {url}")
+
+    def _find_permit(self, mark: Mark | None, newest: Header) -> Permit | None:
+        """Return the permit to replace this owner. One that names an earlier owner has expired."""
+        permit = self._seen_permit = self._record.permit()
+        if permit is None or permit.token != (mark.token if mark else ""):
+            return None
+        # litefs_recover grants its permit before it restores. The empty database must not become the newest state.
+        if not permit.is_forced and newest.size == _EMPTY_SIZE:
+            raise Waiting(f"waiting until the database is restored from {self._store.url}")
+        return permit
+
+    def _check_without_owner(self, found: Comparison, *, has_permit: bool) -> None:
+        """Check a backup that is new, or whose mark is missing or damaged."""
+        # A new backup would hide that the former one is gone.
+        if not found.last_txid and self._record.has_written:
+            raise BackupError(
+                f"{self._store.url} does not contain the backup any more. {IS_MOUNTED} To begin a new one, set "
+                'LITEFS["BACKUP"] to a new URL.'
+            )
+        # Without a mark, no node can give its consent.
+        if not has_permit and found.local_data is not LocalData.COMPLETE:
+            self._refuse(None, _describe_lack(found))
+
+    def _check_data(self, mark: Mark, found: Comparison) -> None:
+        """Refuse unless this node has all stored transactions, or the owner's disk is in its cluster."""
+        if self._cluster.is_other_cluster(mark):
+            self._refuse(mark, "contains the backup of another cluster")
+        if found.local_data is LocalData.COMPLETE:
+            return
+        reason = _describe_lack(found)
+        # Consent covers only the loss in a failover. The owner's node may be following an old image.
+        if found.local_data is LocalData.OUTDATED or not self._cluster.has_peers:
+            self._refuse(mark, reason)
+        consented_txid = self._require_consent(mark, reason)
+        # If the backup has later transactions, the owner's disk is an old image, too.
+        if consented_txid < found.last_txid:
+            self._refuse(mark, reason)
+
+    def _require_consent(self, mark: Mark, reason: str) -> int:
+        """Return the last TXID that the owner can have stored, according to its disk. Refuse while that is unknown."""
+        txid = self._record.memory.last_of(mark.token)
+        if txid is None:  # the owner ran on another disk
+            claim = read_claim(self._store)
+            # An answer to another LiteFS does not show that the owner's disk is in this cluster.
+            if claim is not None and claim.consent is not None and claim.litefs_id in self._cluster.own_ids:
+                self._consents[claim.against] = claim.consent
+            txid = self._consents.get(mark.token)
+        if txid is None:
+            self._watch_owner(mark)  # so that both waits run at the same time
+            # If the owner had this node's name, its disk was replaced, and no other node can answer.
+            self._refuse(mark, reason, needs_consent=mark.node != self._cluster.name)
+        return txid
+
+    def _watch_for_end(self, mark: Mark, *, is_restored: bool) -> bool:
+        """Return True if the owner has ended, and False if that is not known yet. Refuse if the owner runs."""
+        if mark.written_at is None:  # the owner has recorded its end
+            return True
+        if mark.place == self._cluster.place:  # only one litefs_run at a time can use a directory
+            return True
+        if mark.token in self._cluster.ended:  # it was silent in the backup of another database
+            return True
+        if self._watch_owner(mark).has_ended:
+            self.silent_owners.add(mark.token)
+            return True
+        # A restore has just used the storage, and no moment of the new cluster can be restored before its snapshot.
+        return is_restored and time.time() > mark.written_at + SILENCE
+
+    def _watch_owner(self, mark: Mark) -> _SilenceWatch:
+        """Return the watch, updated with this mark. Refuse if the owner runs."""
+        if self._watch is None:
+            self._watch = _SilenceWatch(mark, self._record)
+        self._watch.update(mark)
+        if self._watch.is_running:
+            self._refuse(mark, f"is written by another primary, {mark.node}")
+        return self._watch
+
+    def _refuse(self, mark: Mark | None, reason: str, *, needs_consent: bool = False) -> NoReturn:
+        """Store the refusal, so that a restart does not end it. Report it to the owner, and raise Refused."""
+        self._record.remember(refusal=reason, needs_consent=needs_consent)
+        # The permit of a restore would end this refusal. One that was granted during this check stays.
+        permit = self._seen_permit
+        if permit is not None and not permit.is_forced and permit == self._record.permit():
+            self._record.revoke()
+        # The owner reports a claim as a copy of its database. Another cluster is no copy.
+        if mark is not None and not self._cluster.is_other_cluster(mark):
+            self._claim(mark, needs_consent=needs_consent)
+        message = f"{self._store.url} {reason}, so this node stores nothing."
+        if mark is not None and needs_consent:
+            message += f" After a restart of all nodes, the backup continues by itself once {mark.node} is back."
+        raise Refused(f"{message} {_FIX}")
+
+    def _claim(self, mark: Mark, *, needs_consent: bool) -> None:
+        """Write the claim, at most once in each HEARTBEAT. The owner reads it at that interval."""
+        if time.monotonic() < self._claimed_at + HEARTBEAT:
+            return
+        litefs_id = self._cluster.own_id if needs_consent else ""
+        with suppress(BackupError):  # the refusal holds without a claim, and the next one tries again
+            write_claim(self._store, Claim(self._cluster.name, mark.token, time.time(), litefs_id))
+            self._claimed_at = time.monotonic()
+
+
+def answer_claim(store: BackupStore, memory: Memory, primary_id: Callable[[], str | None]) -> bool:
+    """Answer a claim of the LiteFS that this node follows. Return False if the mark is another's. Raise BackupError."""
+    mark = read_mark(store)
+    last = memory.last_of(mark.token) if mark else None
+    if mark is None or last is None:
+        return False
+    claim = read_claim(store)
+    if claim and claim.against == mark.token and claim.consent is None and claim.litefs_id == primary_id():
+        write_claim(store, replace(claim, consent=last))
+    return True
+
+
+def _describe_lack(found: Comparison) -> str:
+    if found.local_data is LocalData.UNKNOWN:
+        return "ends with a transaction that LiteFS has deleted here, and may be from another database"
+    return "contains transactions that this node lacks, as after a start from an old disk image"
+
+
+class _SilenceWatch:
+    """Finds out if the owner has ended, by watching its mark.
+
+    An old mark proves little: the storage may have been away, and the clocks may differ. The node adds up its time
+    watching the same mark, so that frequent restarts do not stop the backup.
+    """
+
+    def __init__(self, mark: Mark, record: NodeRecord) -> None:
+        self._mark = mark
+        self._record = record
+        self._began = time.monotonic()
+        self._changed_at = self._began
+        if record.memory.watched == _identity(mark):
+            self._changed_at -= record.memory.silence
+
+    def update(self, mark: Mark) -> None:
+        now = time.monotonic()
+        if mark != self._mark:
+            self._mark = mark
+            self._changed_at = now
+        silence = (now - self._changed_at) // _STEP * _STEP
+        self._record.remember(watched=_identity(mark), silence=min(silence, SILENCE - _LEAST_WATCH))
+
+    @property
+    def is_running(self) -> bool:
+        return self._changed_at > self._began + _HANDOVER
+
+    @property
+    def has_ended(self) -> bool:
+        return time.monotonic() >= self._changed_at + SILENCE
+
+
+def _identity(mark: Mark) -> str:
+    return f"{mark.token} {mark.written_at}"

@@ -1,0 +1,12 @@
+"""`python -m litefs_django.cluster.election CONFIG_FILE` runs the lease process of one node."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from litefs_django.cluster.election.process import run
+from litefs_django.cluster.election.process_config import LeaseProcessConfig
+
+if __name__ == "__main__":
+    sys.exit(run(LeaseProcessConfig.read(Path(sys.argv[1]))))

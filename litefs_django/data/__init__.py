@@ -1,0 +1,1 @@
+"""Copies and replaces whole databases: import, export, restore, shrink, and the move from another database."""

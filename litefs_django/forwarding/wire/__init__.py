@@ -1,0 +1,1 @@
+"""Carries a request to the primary and its response back: headers, signatures, bodies and the HTTP client."""

@@ -1,0 +1,154 @@
+"""Extends or shortens the wait for a response, depending on whether the primary's server answers health checks.
+
+The lease cannot show that: a node keeps its lease for a while if only its server freezes.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from dataclasses import dataclass, field
+from functools import cache
+from http.client import HTTPException
+from math import inf
+from typing import ClassVar
+
+from litefs_django import node
+from litefs_django.cluster.peers.applications import health_check
+from litefs_django.system.mutual_tls import Identity
+
+# Seconds for the server of a former primary to react to a health check. While it does, its requests go on.
+OLD_PRIMARY_TIMEOUT = 2.0
+SILENT_PRIMARY_TIMEOUT = 0.5  # for the first check, if the request can be sent again
+
+# Seconds. They do not depend on the timeout: a higher one must get each extension that a lower one gets.
+_SILENCE = 15.0  # without a sign of life, after which the server gets health checks
+_PROBE_TIMEOUT = 5.0
+PROXY_ERRORS = (502, 504)
+
+
+def _is_server_answering(url: str, identity: Identity | None, timeout: float) -> bool:
+    """Return False if only a proxy answers the health check. Raise OSError or HTTPException if nothing does."""
+    with health_check(url, "liveness", timeout, identity) as response:
+        # A server that calls itself unhealthy still finishes its requests.
+        return response.status not in PROXY_ERRORS
+
+
+class _Probe:
+    """Health checks of one server, one at a time. All requests of a process share them."""
+
+    def __init__(self, url: str) -> None:
+        self.answered_at = -inf
+        self.refused_at = -inf
+        self.asked_at = inf  # the start of the check that is running
+        self._url = url
+        self._running = threading.Lock()
+
+    def start(self, identity: Identity | None) -> None:
+        if self._running.acquire(blocking=False):
+            try:
+                threading.Thread(target=self._ask, args=(identity,), name="primary probe", daemon=True).start()
+            except RuntimeError:  # the process has too many threads
+                self._running.release()
+
+    def _ask(self, identity: Identity | None) -> None:
+        self.asked_at = time.monotonic()
+        try:
+            if _is_server_answering(self._url, identity, _PROBE_TIMEOUT):
+                self.answered_at = time.monotonic()
+        except ConnectionRefusedError:
+            self.refused_at = time.monotonic()
+        except (OSError, HTTPException):
+            # Without an answer, the timeouts are not extended.
+            pass
+        finally:
+            self.asked_at = inf
+            self._running.release()
+
+
+_get_probe = cache(_Probe)
+os.register_at_fork(after_in_child=_get_probe.cache_clear)
+
+
+def has_answered(url: str, identity: Identity | None, since: float) -> bool:
+    """Return True if the server has answered a health check since this time.monotonic(), or start one. Never block."""
+    probe = _get_probe(url)
+    if probe.answered_at >= since:
+        return True
+    probe.start(identity)
+    return False
+
+
+def is_gone(name: str) -> bool:
+    """Return True if another node than `name` is the primary, or if there has long been none. Never block."""
+    return node.has_successor(name) or node.has_outage()
+
+
+def has_reacted(url: str, identity: Identity | None, since: float) -> bool:
+    """Return True if the server has answered or refused a health check since this time.monotonic(). Never block.
+
+    A server that stops refuses new connections, but finishes its requests.
+    """
+    return _get_probe(url).refused_at >= since or has_answered(url, identity, since)
+
+
+@dataclass(eq=False)
+class OldPrimaryTimeout:
+    """Decides when a request stops waiting for the former primary `name`. Each call returns True to give up.
+
+    The timeout runs while the node `is_gone`, and begins again whenever its server reacts. A request that `can_repeat`
+    gets a shorter one at first, which counts from a health check that is still unanswered. That check begins as soon as
+    the primary seems silent, and so runs while its lease expires.
+    """
+
+    name: str
+    url: str
+    identity: Identity | None
+    can_repeat: bool
+    _since: float | None = field(default=None, init=False)
+    _has_reacted: bool = field(default=False, init=False)
+
+    def __call__(self) -> bool:
+        now = time.monotonic()
+        if not is_gone(self.name):
+            self._since = None
+            if self.can_repeat and node.is_primary_silent():
+                has_reacted(self.url, self.identity, now - SILENT_PRIMARY_TIMEOUT)
+            return False
+        if self._since is None:
+            self._since = min(now, _get_probe(self.url).asked_at) if self.can_repeat else now
+        if has_reacted(self.url, self.identity, self._since):
+            self._since = now
+            self._has_reacted = True
+        timeout = SILENT_PRIMARY_TIMEOUT if self.can_repeat and not self._has_reacted else OLD_PRIMARY_TIMEOUT
+        return now >= self._since + timeout
+
+
+@dataclass(frozen=True, slots=True)
+class Extension:
+    """Restarts a `timeout` whenever the server at `url` proves to be alive."""
+
+    url: str
+    identity: Identity | None
+    timeout: float
+
+    # The latest deadline that this process has extended. Until then, server/watchdog.py takes no worker for stuck.
+    last_deadline: ClassVar[float] = -inf
+
+    def __call__(self, left: float) -> float:
+        """Return the seconds to add to a timeout that expires in `left` seconds. Never block."""
+        now = time.monotonic()
+        deadline = now + left
+        # The last sign of life has restarted the timeout. Only an answer after _SILENCE from then restarts it again.
+        restarted_at = deadline - self.timeout
+        silent_at = restarted_at + _SILENCE
+        if now < silent_at:
+            return 0.0
+        probe = _get_probe(self.url)
+        if probe.answered_at < silent_at:
+            probe.start(self.identity)
+            return 0.0
+        new_deadline = probe.answered_at + self.timeout
+        Extension.last_deadline = max(Extension.last_deadline, new_deadline)
+        return new_deadline - deadline

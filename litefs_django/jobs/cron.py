@@ -1,0 +1,205 @@
+"""Decides which node starts a cron job. Cron starts `litefs_on_primary` on each node, and each of them waits here.
+
+The primary claims the run (jobs/cron_claims.py), and starts it. A replica waits until it sees that claim, because the
+primary may have died, and the replica may become the next one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
+from enum import Enum, auto
+from pathlib import Path
+
+from django.core.management.base import CommandError
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+
+from litefs_django import node
+from litefs_django.cluster.peers.control import ask_node
+from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.conf import site_conf
+from litefs_django.conf.own_litefs import is_own_litefs
+from litefs_django.conf.required import require_settings
+from litefs_django.health.status.results import NodeStatus
+from litefs_django.jobs.cron_claims import MAX_WAIT, JobRun
+from litefs_django.jobs.cron_timer import Timer
+from litefs_django.litefs.mount import NAMESPACE_HINT
+from litefs_django.system.errors import SupervisorError
+from litefs_django.system.formatting import as_sentence
+
+# Seconds.
+_INTERVAL = 0.2
+_PATIENCE = 50.0  # for a working primary to claim the run; less than a minute, when cron may start the next
+_MAX_SILENCE = 10.0  # of a working primary; LiteFS sends a heartbeat each second
+_ANSWER_TIMEOUT = 4.0
+
+
+class _State(Enum):
+    MINE = auto()
+    NOT_MINE = auto()
+    UNDECIDED = auto()
+
+
+class _LastStart:
+    """The time at which this node has last started a job, as the mtime of a file in RUN_PATH."""
+
+    def __init__(self, run_path: Path, job: str, due: float) -> None:
+        # With the dot, litefs_run does not take the file for one of its own, which it would keep from being deleted.
+        self._path = run_path / f".job-{job}"
+        self.previous = self._read()
+        self._own: float | None = None
+        with suppress(OSError):  # a stopped node may have no RUN_PATH
+            self._path.touch()
+            os.utime(self._path, (due, due))
+            self._own = self._read()
+        for path in run_path.glob(".job-*"):
+            with suppress(OSError):  # another job has just deleted it
+                if path.stat().st_mtime < due - 2 * MAX_WAIT:
+                    path.unlink()
+
+    def _read(self) -> float | None:
+        try:
+            return self._path.stat().st_mtime
+        except OSError:
+            return None
+
+    @property
+    def is_recorded(self) -> bool:
+        return self._own is not None
+
+    def is_replaced(self) -> bool:
+        """Return True if this node has started the job again."""
+        return self.is_recorded and self._read() not in (None, self._own)
+
+
+def _starts_jobs(primary: str) -> bool:
+    """Return False if the primary stops, hands over its role, or does not answer. Its LiteFS would not tell."""
+    settings = site_conf.get_settings()
+    if is_own_litefs(settings):
+        return True
+    try:
+        return bool(ask_node(peers_from_settings(settings), primary, "starts_jobs", timeout=_ANSWER_TIMEOUT))
+    except SupervisorError:
+        return False
+
+
+class JobStart:
+    """The wait of one start of `command` on this node. `due` is a Unix time.
+
+    `counted` returns the context in which the job runs. It yields False while a planned change holds jobs back.
+    """
+
+    def __init__(self, command: Sequence[str], due: float, counted: Callable[[], AbstractContextManager[bool]]) -> None:
+        settings = site_conf.get_settings()
+        cluster = settings.cluster
+        job = hashlib.sha256(os.fsencode("\0".join(command))).hexdigest()[:16]
+        aliases = list(site_conf.databases())
+        self._name = command[0]
+        self._counted = counted
+        self._last_start = _LastStart(settings.run_path, job, due)
+        self._run = JobRun(
+            alias=aliases[0] if aliases and DEFAULT_DB_ALIAS not in aliases else DEFAULT_DB_ALIAS,
+            job=job,
+            node=cluster.this_name,
+            due=due,
+            previous=self._last_start.previous,
+        )
+        can_role_move = is_own_litefs(settings) or (bool(cluster.others) and not settings.has_fixed_primary)
+        self._needs_claim = can_role_move and bool(aliases)
+        self._began = time.monotonic()
+        self._primary: str | None = None  # the working primary that this replica follows
+        self._primary_since = self._began
+        self._has_seen_change = False  # True once that primary was missing, or was another one
+        self._obstacle = ""  # why the job has not started yet
+        self.claimant: str | None = None
+
+    def wait(self, running: ExitStack, report: Callable[[str], None], timer: Timer | None = None) -> bool:
+        """Return True if this node must start the job; `running` then has the context of `counted`.
+
+        Return False if another node is responsible. Raise CommandError if the job may have run on no node.
+        """
+        reported = ""
+        while (state := self._look(running, timer)) is _State.UNDECIDED:
+            if self._is_over() or (timer and timer.is_next_due()):
+                if self._has_seen_change:
+                    raise self._error(self._obstacle)
+                # One primary has worked all the time. As on one machine, only its own cron decides.
+                return False
+            if self._obstacle != reported:
+                reported = self._obstacle
+                report(f"Waiting: {reported}")
+            time.sleep(_INTERVAL)
+        return state is _State.MINE
+
+    def _error(self, reason: str) -> CommandError:
+        return CommandError(f"{self._name} did not run on node {self._run.node!r}: {reason}")
+
+    def _is_over(self) -> bool:
+        # Only the latest start of a job waits, so that an outage collects no processes.
+        if self._last_start.is_replaced():
+            return True
+        now = time.monotonic()
+        if self._primary is not None and now > self._primary_since + _PATIENCE:
+            if _starts_jobs(self._primary):
+                return True
+            self._wait_without_primary("the primary is changing.")
+        return now > self._began + (MAX_WAIT if self._last_start.is_recorded else _PATIENCE)
+
+    def _look(self, running: ExitStack, timer: Timer | None) -> _State:
+        if timer:
+            timer.give_way()
+        require_settings()  # the node may have been upgraded meanwhile
+        status = node.status()
+        assert status is not None
+        if status.error:
+            if NAMESPACE_HINT in status.error:  # waiting would not help
+                raise self._error(status.error)
+            return self._wait_without_primary(status.error)
+        try:
+            return self._look_as_primary(running) if status.is_primary else self._look_as_replica(status)
+        except OperationalError as error:
+            return self._wait_without_primary(as_sentence(error))
+
+    def _look_as_primary(self, running: ExitStack) -> _State:
+        with ExitStack() as attempt:
+            if not attempt.enter_context(self._counted()):
+                return self._wait_without_primary("the primary is changing.")
+            if self._uses_claims() and not self._run.claim():
+                self.claimant = self._run.find_claimant()
+                return _State.NOT_MINE
+            # A commit also succeeds if the next primary has it. That one leaves the run to this node, which reports it.
+            if not node.is_primary():
+                return self._wait_without_primary("this node has lost the primary role.")
+            running.enter_context(attempt.pop_all())
+        return _State.MINE
+
+    def _look_as_replica(self, status: NodeStatus) -> _State:
+        if self._needs_claim and self._run.find_claimant():
+            return _State.NOT_MINE
+        primary = node.primary()
+        if primary is None:
+            return self._wait_without_primary("no primary is known.")
+        if not self._uses_claims():
+            return _State.NOT_MINE
+        # A primary that has died keeps its name until its lease expires.
+        if status.lag is None or status.lag > _MAX_SILENCE:
+            return self._wait_without_primary(f"the primary, {primary.name!r}, does not answer.")
+        if primary.name != self._primary:
+            self._has_seen_change |= self._primary is not None
+            self._primary = primary.name
+            self._primary_since = time.monotonic()
+        self._obstacle = f"the primary, {primary.name!r}, has not started it."
+        return _State.UNDECIDED
+
+    def _wait_without_primary(self, obstacle: str) -> _State:
+        self._obstacle = obstacle
+        self._primary = None
+        self._has_seen_change = True
+        return _State.UNDECIDED
+
+    def _uses_claims(self) -> bool:
+        """Return False also while the database has no tables. With one, it would not be restored from the backup."""
+        return self._needs_claim and bool(connections[self._run.alias].introspection.table_names())

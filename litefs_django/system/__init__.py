@@ -1,0 +1,1 @@
+"""The operating system: locks, sockets, threads, processes and atomic writes. No Django."""

@@ -1,0 +1,74 @@
+"""The locks by which requests and a planned change of the primary see each other."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from django.http import HttpRequest
+
+from litefs_django.db.current_request import RequestState
+from litefs_django.ipc import unfinished_requests
+from litefs_django.ipc.unfinished_requests import Gate, Kind, RunningRequest
+
+
+@pytest.fixture
+def gate(tmp_path: Path) -> Iterator[Gate]:
+    unfinished_requests.create_file(tmp_path)
+    with closing(Gate(tmp_path)) as gate:
+        yield gate
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_requests_count_until_the_last_one_ends(gate: Gate, tmp_path: Path, kind: Kind) -> None:
+    with closing(RunningRequest(tmp_path)) as first:
+        first.count_as(kind)
+        with closing(RunningRequest(tmp_path)) as second:
+            second.count_as(kind)
+        assert list(filter(gate.has_running, Kind)) == [kind]
+        assert unfinished_requests.has_running(tmp_path, Kind.PARTLY_SAVED) == (kind is Kind.PARTLY_SAVED)
+    assert not gate.has_running(kind)
+
+
+def test_the_gate_holds_back_one_kind_until_it_closes(gate: Gate, tmp_path: Path) -> None:
+    with closing(RunningRequest(tmp_path)) as request:
+        with closing(Gate(tmp_path)) as other:
+            other.hold_back(Kind.WRITE)
+            assert list(filter(request.is_held_back, Kind)) == [Kind.WRITE]
+            assert not gate.has_running(Kind.WRITE)
+        assert not request.is_held_back(Kind.WRITE)
+
+
+def test_a_child_of_a_view_does_not_keep_it_running(gate: Gate, tmp_path: Path) -> None:
+    request = RunningRequest(tmp_path)
+    request.count_as(Kind.WRITE)
+    inherited = os.dup(request._descriptor)  # as fork() does
+    request.close()
+    assert not gate.has_running(Kind.WRITE)
+    os.close(inherited)
+
+
+def test_a_missing_file(tmp_path: Path) -> None:
+    assert not unfinished_requests.has_running(tmp_path, Kind.PARTLY_SAVED)
+
+
+def test_an_interrupted_end_closes_the_file_once(gate: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """tests/cluster/test_interrupts.py has real signals."""
+    close = os.close
+
+    def close_and_interrupt(descriptor: int) -> None:
+        close(descriptor)
+        raise SystemExit
+
+    state = RequestState(HttpRequest())
+    state.running = RunningRequest(tmp_path)
+    state.running.count_as(Kind.WRITE)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", close_and_interrupt)
+        with pytest.raises(SystemExit):
+            state.close()
+    state.close()
+    assert not gate.has_running(Kind.WRITE)

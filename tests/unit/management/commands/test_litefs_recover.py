@@ -1,0 +1,46 @@
+"""Signals and waits in litefs_recover. The downloads are fakes: a real signal rarely comes after their last report."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from django.db import OperationalError
+
+from litefs_django.management.commands import litefs_recover
+from tests.support.plain import make_file
+
+
+@pytest.mark.parametrize("step", ["backup.restore.restore", "db.used_ids.from_backup.carry_over_newest"])
+def test_a_signal_at_the_end_of_a_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    def download(store: object, path: Path, *args: object, **kwargs: object) -> Mock:
+        make_file(path, "a")
+        return Mock(is_newest=False, end=Mock(time=0))
+
+    def interrupted(*args: object, **kwargs: object) -> Mock:
+        signal.raise_signal(signal.SIGTERM)
+        return Mock(end=Mock(time=0))
+
+    monkeypatch.setattr("litefs_django.backup.restore.restore", download)
+    monkeypatch.setattr(f"litefs_django.{step}", interrupted)
+    monkeypatch.setattr(litefs_recover, "_has_tables", lambda database: True)
+    (tmp_path / "db.sqlite3").mkdir()
+    command = litefs_recover.Command()
+    command.verbosity = 0
+    command._settings = Mock(data_path=tmp_path)
+    command._url = tmp_path.as_uri()
+    command._moment = None
+    with pytest.raises(KeyboardInterrupt):
+        command._restore(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+
+
+def test_a_wait_for_the_database_names_its_reason(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    down = OperationalError("LiteFS is down.")
+    monkeypatch.setattr("litefs_django.data.copying.database_size", Mock(side_effect=[down, down, 4096]))
+    monkeypatch.setattr(litefs_recover, "_PAUSE", 0)
+    assert litefs_recover._has_tables(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+    assert caplog.messages == ["Waiting until db.sqlite3 can be read: LiteFS is down."]
