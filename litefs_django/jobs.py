@@ -43,7 +43,7 @@ def watch_loading() -> None:
     _loader = threading.current_thread()
     _older.update(threading.enumerate())
     connection_created.connect(_add_wrapper)
-    # Django has no signal for the end of the loading (docs/reference/patches.md).
+    # Django has no signal for the end of the loading (tests/unit/contracts/README.md).
     apps.ready_event = _EndOfLoading()
 
 

@@ -173,7 +173,7 @@ def _older_than(seconds: float, ages: _Ages) -> list[Ticket]:
 def _describe(tickets: list[Ticket]) -> str:
     """Return the views of these requests, and the stacks of all threads that run a request. Equal ones are joined."""
     views = Counter(ticket.view.name for ticket in tickets)
-    # A thread that hangs cannot log its own stack (docs/reference/patches.md).
+    # A thread that hangs cannot log its own stack (tests/unit/contracts/README.md).
     formatted = [_format_request_stack(frame) for frame in sys._current_frames().values()]
     stacks = Counter(stack for stack in formatted if stack)
     lines = [", ".join(f"{count} of {name}" for name, count in views.most_common())]

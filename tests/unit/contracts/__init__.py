@@ -1,4 +1,4 @@
-"""The behaviour of other packages' internals, as docs/reference/patches.md lists them. An upgrade fails here first."""
+"""The behaviour of other packages' internals, as tests/unit/contracts/README.md lists them. An upgrade fails here first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/reference/patches.md agrees with the source, and each of its names has a test."""
+"""tests/unit/contracts/README.md agrees with the source, and each of its names has a test."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def names_in(tables: str) -> set[str]:
     return set(re.findall(r"`([^`]+)`", first_column))
 
 
-PAGE = (ROOT / "docs/reference/patches.md").read_text()
+PAGE = (ROOT / "tests/unit/contracts/README.md").read_text()
 LISTED = names_in(PAGE)
 
 # Do not add a name. Each patch is one more way in which an isolated run differs from production.
