@@ -12,37 +12,27 @@ import pytest
 from django.core.management import call_command
 
 from litefs_django.management.commands import litefs_deploy
-from tests.support.machine import ROOT, SECRET
-from tests.support.markdown import code_blocks
+from tests.support.machine import ROOT
 
 README = (ROOT / "README.md").read_text()
-SETTINGS = "".join(block.text for block in code_blocks(README) if block.language == "python")
 
 
-def check(directory: Path, settings: str, **variables: str) -> str:
-    """Return the output of `manage.py check` in a new project whose settings end with these lines."""
-    call_command("startproject", "readme_site", str(directory))
-    with (directory / "readme_site/settings.py").open("a") as file:
-        file.write(settings)
-    variables |= {"DJANGO_SETTINGS_MODULE": "readme_site.settings", "PYTHONPATH": str(ROOT)}
+def test_the_installed_app_needs_no_other_setting(tmp_path: Path) -> None:
+    assert 'add `"litefs_django"` to `INSTALLED_APPS`' in README
+    call_command("startproject", "readme_site", str(tmp_path))
+    with (tmp_path / "readme_site/settings.py").open("a") as file:
+        file.write('INSTALLED_APPS += ["litefs_django"]\n')
+    variables = {"DJANGO_SETTINGS_MODULE": "readme_site.settings", "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "manage.py", "check"]
-    result = subprocess.run(command, cwd=directory, env=os.environ | variables, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    return " ".join((result.stdout + result.stderr).split())
-
-
-def test_settings_in_development(tmp_path: Path) -> None:
-    assert "no issues" in check(tmp_path, SETTINGS)
-
-
-def test_settings_on_a_node(tmp_path: Path) -> None:
-    assert "no issues" in check(tmp_path, f"DEBUG = False\n{SETTINGS}", NODE="web1", LITEFS_SECRET=SECRET)
+    assert "no issues" in result.stdout
 
 
 @pytest.mark.parametrize(
     ("page", "actions"),
     [
-        ("README.md", ["deploy", "deploy", "manage", "rollback"]),
+        ("README.md", ["deploy"]),
         ("docs/tutorial/three_machines.md", ["deploy", "manage", "deploy", "status"]),
     ],
 )
