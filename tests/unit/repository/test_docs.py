@@ -23,18 +23,19 @@ from tests.support.markdown import section
 
 REFERENCE = ROOT / "docs" / "reference"
 COMMANDS = sorted(path.stem for path in (ROOT / "litefs_django" / "management" / "commands").glob("litefs_*.py"))
-# Messages of SQLite and LiteFS, and some that the code assembles.
+# Messages of SQLite, LiteFS, FUSE and systemd.
 OTHER_MESSAGES = {
-    '"consul" lease',
-    "cannot release consul key",
-    "database is locked",
-    "existing primary found",
-    "lease expired",
-    "lease not renewed in time, blocking commits",
-    "lease process not responding, blocking commits",
-    "state change recovery error ... invalid argument",
-    "waiting for a primary (...)",
-    "Using Consul to determine primary",
+    "A dependency job for mysite.service failed",
+    "Transport endpoint is not connected",
+    "attempt to write a readonly database",
+    "could not determine username",
+    "disk I/O error",
+    "fuse device not found",
+    "fusermount: exit status 1",
+    "locking protocol",
+    "no such function: GREATEST",
+    "state change recovery error",
+    'table "..." already exists',
 }
 
 
@@ -74,11 +75,12 @@ def test_all_public_names_are_documented() -> None:
     assert [name for name in sorted(names) if not re.search(rf"\b{name}\b", text)] == []
 
 
-def test_errors_quotes_real_messages() -> None:
-    """A message in errors.md is written as in the code, with "..." for values."""
+def test_troubleshooting_quotes_real_messages() -> None:
+    """A message that begins a list item, or the title of an error page, is as in the code, with "..." for values."""
     messages = [text for path in (ROOT / "litefs_django").rglob("*.py") for text in _texts(path)]
-    lines = re.findall(r"^- (`.*(?:\n  .+)*)\n\n  ", (REFERENCE / "errors.md").read_text(), re.MULTILINE)
-    quoted = {quote for line in lines for quote in re.findall(r"`(.+?)`", line.replace("\n  ", " "))} - OTHER_MESSAGES
+    page = (ROOT / "docs" / "troubleshooting.md").read_text().replace("\n  ", " ")
+    starts = re.findall(r"^(?:-|###?|\| \d+ \|) ((?:`[^`]+`(?:, )?)+)", page, re.MULTILINE)
+    quoted = {quote for start in starts for quote in re.findall(r"`(.+?)`", start)} - OTHER_MESSAGES
     assert len(quoted) > 60
     unknown = {
         quote for quote in quoted for part in quote.split("...") if not any(part.strip() in text for text in messages)
