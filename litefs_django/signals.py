@@ -1,4 +1,4 @@
-"""Signals sent when the primary or the health of this node changes. See docs/reference/signals.md.
+"""Signals sent when the primary or the health of this node changes. See docs/reference/python.md.
 
 The `sender` is always None. Each signal has the argument `node`, the NodeStatus of this node.
 """

@@ -1,4 +1,4 @@
-"""The results of a review. docs/reference/deploy_checks.md lists the ids of the findings.
+"""The results of a review. docs/reference/checks.md lists the ids of the findings.
 
 `Description` is not in description.py, so that the command avoids the slow imports of that task.
 """

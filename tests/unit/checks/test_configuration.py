@@ -14,6 +14,7 @@ from pytest_django import Settings
 from litefs_django.checks import configuration
 from litefs_django.management.commands.litefs_check import SUBJECTS
 from tests.support.machine import ROOT
+from tests.support.markdown import section
 from tests.unit.checks.registered import run_check
 from tests.unit.configuring import ONE_NODE, OTHER_ENGINES, OURS, TWO_NODES, Check, Configure, all_checks, ids, run
 
@@ -236,9 +237,9 @@ class TestEngines:
 
 
 def test_every_id_is_documented_once() -> None:
-    documented = re.findall(
-        r"^- `litefs_django\.([EW]\d{3})`", (ROOT / "docs" / "reference" / "checks.md").read_text(), re.MULTILINE
-    )
+    page = (ROOT / "docs" / "reference" / "checks.md").read_text()
+    text = section(page, "Errors") + section(page, "Warnings")
+    documented = re.findall(r"^- `litefs_django\.([EW]\d{3})`", text, re.MULTILINE)
     folders = [ROOT / "litefs_django" / name for name in ("_litefs", "checks", "files")]
     sources = [source for folder in folders for source in folder.rglob("*.py")]
     used = {code for source in sources for code in re.findall(r'"(?:litefs_django\.)?([EW]\d{3})"', source.read_text())}

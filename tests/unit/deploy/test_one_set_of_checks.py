@@ -12,6 +12,7 @@ from django.core import checks
 
 from litefs_django.deploy.review import description, release_review  # noqa: F401  # registers the checks
 from tests.support.machine import ROOT
+from tests.support.markdown import section
 from tests.unit.deploy.checkout import Checkout
 from tests.unit.deploy.test_hints import GENERATED
 
@@ -27,7 +28,7 @@ print(summarize(review_checkout(Path.cwd())))
 def test_the_ids_are_few_and_documented() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "litefs_django/deploy").rglob("*.py"))
     ids = sorted(set(re.findall(r'"(?:litefs_django\.)?([EW]1\d\d)"', sources)))
-    page = (ROOT / "docs/reference/deploy_checks.md").read_text()
+    page = section((ROOT / "docs/reference/checks.md").read_text(), "Checks of a deploy")
     assert re.findall(r"^- `litefs_django\.(\w+)`", page, re.MULTILINE) == ids
     assert len(ids) <= MAX_IDS
 
