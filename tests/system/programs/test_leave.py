@@ -1,6 +1,7 @@
 """The commands and the code of docs/howto/leave.md, from real nodes to a site that cannot import litefs_django.
 
-The nodes have the storage of a deployed site, but no machines. So the commands for nodes by hand export their data.
+The nodes have the storage of a deployed site, but no machines. So the commands for nodes by hand export their data
+(docs/howto/data_by_hand.md).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from tests.support.node import Node
 pytest.importorskip("psycopg")
 
 PAGE = (ROOT / "docs/howto/leave.md").read_text()
+BY_HAND = (ROOT / "docs/howto/data_by_hand.md").read_text()
 MANAGE = """
 import sys
 sys.modules["litefs_django"] = None
@@ -236,7 +238,7 @@ def stop_writes(cluster: Cluster) -> Node:
 
 
 def move_to_sqlite(node: Node, project: Project) -> None:
-    for line in code_after(PAGE, "the uploads on web1:").replace("/var/lib/mysite", str(project.data)).splitlines():
+    for line in code_after(BY_HAND, "the uploads on web1:").replace("/var/lib/mysite", str(project.data)).splitlines():
         node.succeed(*shlex.split(line.removeprefix("mysite-manage ")))
     project.run(code_after(PAGE, "litefs_django from each database:"))
     project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
