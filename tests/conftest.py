@@ -72,7 +72,7 @@ def pytest_runtest_protocol(item: pytest.Function) -> Generator[None, object, ob
         return (yield)
     marker = item.get_closest_marker("timeout")
     timeout = marker.args[0] if marker else item.config.getoption("timeout") or item.config.getini("timeout")
-    directories: pytest.TempPathFactory = item.config._tmp_path_factory  # type: ignore[attr-defined]
+    directories: pytest.TempPathFactory = item.config._tmp_path_factory
     with aborting_mounts_every(float(timeout) + 10, directories.getbasetemp()):
         return (yield)
 

@@ -47,7 +47,7 @@ class PageHandler(BaseHTTPRequestHandler):
 
     def __init__(self, cluster: ClusterView, *args: object) -> None:
         self.cluster = cluster
-        super().__init__(*args)  # type: ignore[arg-type]
+        super().__init__(*args)
 
     def do_GET(self) -> None:
         if not self._has_local_host():

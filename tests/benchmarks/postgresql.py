@@ -70,7 +70,7 @@ def running_servers(standbys: int, network: Network | None = None) -> Iterator[S
                     cwd=directory,
                     stdout=subprocess.DEVNULL,
                     check=True,
-                    **as_user,  # type: ignore[call-overload]
+                    **as_user,
                 )
 
         def start(port: int, options: str = "") -> int:

@@ -42,7 +42,7 @@ def continue_with(cluster: Cluster, majority: Sequence[Node], traffic: Traffic) 
     saved = {write.name for write in traffic.acknowledged()}
     cluster.start(nodes=majority)
     for node in majority:
-        cluster.wait_for(lambda node=node: Visitor().tag(node).outcome is Outcome.ACKNOWLEDGED, "a write succeeds")  # type: ignore[misc]
+        cluster.wait_for(lambda node=node: Visitor().tag(node).outcome is Outcome.ACKNOWLEDGED, "a write succeeds")
     cluster.wait_equal()
     for node in majority:
         assert saved <= set(node.tags())

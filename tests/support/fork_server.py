@@ -62,7 +62,7 @@ _UNSUPPORTED = ("executable", "preexec_fn", "shell", "gid", "uid")
 _PR_SET_CHILD_SUBREAPER = 36
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_execute_child = subprocess.Popen._execute_child  # type: ignore[attr-defined]
+_execute_child = subprocess.Popen._execute_child
 _signature = inspect.signature(_execute_child)
 
 
@@ -87,10 +87,10 @@ class ForkServer:
             process.pid, process._child_created = self._fork(request, options), True
             process._close_pipe_fds(*(value for name, value in options.items() if name.endswith(("read", "write"))))
 
-        subprocess.Popen._execute_child = execute_child  # type: ignore[attr-defined]
+        subprocess.Popen._execute_child = execute_child
 
     def __exit__(self, *error: object) -> None:
-        subprocess.Popen._execute_child = _execute_child  # type: ignore[attr-defined]
+        subprocess.Popen._execute_child = _execute_child
         if self._socket is not None:
             self._socket.close()
         if self._server is not None:
@@ -250,7 +250,7 @@ def _take_over(request: dict[str, Any], descriptors: list[int]) -> None:
 def _open_streams() -> None:
     is_unbuffered = bool(os.environ.get("PYTHONUNBUFFERED"))
     with ExitStack() as streams:
-        sys.stdin = sys.__stdin__ = streams.enter_context(open(0, closefd=False))  # type: ignore[misc]
+        sys.stdin = sys.__stdin__ = streams.enter_context(open(0, closefd=False))
         for number, name in ((1, "stdout"), (2, "stderr")):
             stream = io.TextIOWrapper(
                 streams.enter_context(open(number, "wb", buffering=0 if is_unbuffered else -1, closefd=False)),
@@ -273,7 +273,7 @@ def _run(first: str, *others: str) -> None:
         exec(compile(others[0], "<string>", "exec"), vars(main))
     elif first == "-m":
         sys.argv, sys.path[:0] = [first, *others[1:]], [os.getcwd()]
-        runpy._run_module_as_main(others[0])  # type: ignore[attr-defined]
+        runpy._run_module_as_main(others[0])
     else:
         sys.argv, sys.path[:0] = [first, *others], [os.path.dirname(os.path.realpath(first))]
         runpy.run_path(first, run_name="__main__")

@@ -79,7 +79,7 @@ async def relays(
                 members,
                 litefs=litefs.sockets[0].getsockname(),
                 control=control,
-                holds=lambda member, name=name: holders[name] == member,  # type: ignore[misc]
+                holds=lambda member, name=name: holders[name] == member,
                 serve_raft=no_raft,
                 silence=silence,
                 **options,

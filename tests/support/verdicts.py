@@ -92,5 +92,5 @@ def pytest_handlecrashitem(sched: object) -> Generator[None, object, object]:
     def refuse(item: str) -> None:
         raise NotImplementedError  # as a scheduler does that cannot run a test again
 
-    sched.mark_test_pending = refuse  # type: ignore[attr-defined]
+    sched.mark_test_pending = refuse
     return (yield)

@@ -35,7 +35,7 @@ class JumpingLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.clock.now
 
-    def run_in_executor(self, *arguments: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+    def run_in_executor(self, *arguments: Any) -> asyncio.Future[Any]:
         future = super().run_in_executor(*arguments)
         self.clock.threads.add(future)
         future.add_done_callback(self.clock.threads.discard)

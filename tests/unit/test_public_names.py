@@ -57,7 +57,7 @@ def test_exceptions_as_side_effects(name: str) -> None:
 
 def test_unknown_name() -> None:
     with pytest.raises(AttributeError, match="module 'litefs_django' has no attribute 'Nothing'"):
-        litefs_django.Nothing  # type: ignore[attr-defined]  # noqa: B018
+        litefs_django.Nothing  # noqa: B018
 
 
 def test_package_imports_no_other_module() -> None:

@@ -230,7 +230,7 @@ def test_replay_forwards_no_function(settings: Any) -> None:
 
 def test_the_decorator_needs_parentheses() -> None:
     with pytest.raises(TypeError):
-        as_replica(names)  # type: ignore[call-arg, arg-type]
+        as_replica(names)
 
 
 def test_no_commit_fails_the_test() -> None:

@@ -69,4 +69,4 @@ def _watch() -> None:
                     connection.shutdown(socket.SHUT_RDWR)
 
 
-socket.socket.connect = connect  # type: ignore[method-assign]
+socket.socket.connect = connect

@@ -113,9 +113,9 @@ if os.environ.get("LITEFS_BENCH_TIMERS"):
     _time(Transaction, "_commit", before="the view's statements")
     _time(WriteLocks, "take_commit_lock", after="commit lock")
     _time(Confirmation, "prepare", after="checks before COMMIT")
-    WriteLocks.take_writer_lock = _take_writer_lock  # type: ignore[assignment,method-assign]
-    WriteLocks.release_writer_lock = _release_writer_lock  # type: ignore[assignment,method-assign]
-    WriteLocks.release_commit_lock = _release_commit_lock  # type: ignore[assignment,method-assign]
-    GuardedCursor._read = _read  # type: ignore[assignment,method-assign]
+    WriteLocks.take_writer_lock = _take_writer_lock
+    WriteLocks.release_writer_lock = _release_writer_lock
+    WriteLocks.release_commit_lock = _release_commit_lock
+    GuardedCursor._read = _read
 
 urlpatterns = [*urls.urlpatterns, path("account/", show_account)]

@@ -39,7 +39,7 @@ def tls_server(directory: Path) -> Iterator[tuple[int, Path]]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
-        server.handle_error = lambda *arguments: None  # type: ignore[method-assign]  # clients reject the certificate
+        server.handle_error = lambda *arguments: None  # clients reject the certificate
         server.socket = context.wrap_socket(server.socket, server_side=True)
         thread = Thread(target=server.serve_forever)
         thread.start()

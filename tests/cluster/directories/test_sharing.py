@@ -60,7 +60,7 @@ def lagging(node: Node) -> Iterator[None]:
     code = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('BEGIN'); "
     code += "c.execute('SELECT * FROM sqlite_master').fetchall(); print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", code, node.database(NAME)], **pipes) as reader:  # type: ignore[call-overload]
+    with subprocess.Popen([sys.executable, "-c", code, node.database(NAME)], **pipes) as reader:
         reader.stdout.readline()
         try:
             yield

@@ -131,7 +131,7 @@ def test_a_primary_returns(shop: Cluster, service: Service, server: str) -> None
 
         assert add_author(other, f"due mail{term}").status == 200
         done = f"mail{term} by {primary.name}"
-        shop.wait_for(lambda done=done: done in authors(other), "the job has run", timeout=30)  # type: ignore[misc]
+        shop.wait_for(lambda done=done: done in authors(other), "the job has run", timeout=30)
         senders = [node for node in shop.nodes for _ in node.found(f"the job sends due mail{term}")]
         assert senders == [primary]
     assert not any(node.found("Exception in thread") for node in shop.nodes)

@@ -46,7 +46,7 @@ def test_commits_and_hooks_wait_until_the_primary_is_alone(
             assert received.state() is State.WAITING, "the rows share one wait"
 
         with silent_standby(pair), connection.cursor() as cursor:
-            cursor.executemany("INSERT INTO cluster_tag (name) VALUES (%s)", rows())  # type: ignore[arg-type]
+            cursor.executemany("INSERT INTO cluster_tag (name) VALUES (%s)", rows())
             assert received.state() is State.ALONE
 
 

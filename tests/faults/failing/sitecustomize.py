@@ -27,9 +27,9 @@ def break_loops() -> None:
     create = Loop.__init__
 
     def create_failing(loop: Loop, name: str, step: Callable[[], object], interval: float) -> None:
-        create(loop, name, lambda: (fail_once(name), step()), interval)  # type: ignore[func-returns-value]
+        create(loop, name, lambda: (fail_once(name), step()), interval)
 
-    Loop.__init__ = create_failing  # type: ignore[method-assign,assignment]
+    Loop.__init__ = create_failing
 
 
 def break_tasks() -> None:
@@ -56,7 +56,7 @@ def break_tasks() -> None:
     def start_failing(tasks: BackgroundTasks, work: Coroutine[Any, Any, Any], *, is_vital: bool = True) -> Any:
         return start(tasks, failing(work) if is_vital else work, is_vital=is_vital)
 
-    BackgroundTasks.start = start_failing  # type: ignore[method-assign,assignment]
+    BackgroundTasks.start = start_failing
 
 
 if "litefs_django.supervisor" in sys.orig_argv:

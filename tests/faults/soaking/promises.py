@@ -54,7 +54,7 @@ def probe_writes(play: Round, interval: float, saved: list[float]) -> None:
                 play.stopping.wait(interval)
 
     for node in play.cluster.data_nodes:
-        play.in_thread(lambda node=node: write(node))  # type: ignore[misc]
+        play.in_thread(lambda node=node: write(node))
 
 
 def find_pauses(saved: Sequence[float], excused: Sequence[Span]) -> Iterator[tuple[Span, float]]:

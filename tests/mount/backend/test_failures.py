@@ -423,7 +423,7 @@ def test_no_file_is_made_where_the_mount_was(node: Node, connection: DatabaseWra
         failed = len(load.outcomes("failed"))
         node.unmount()
         assert str(node.mount) not in mount_points()
-        wait_until(lambda before=failed: len(load.outcomes("failed")) > before + 8, "writers notice")  # type: ignore[misc]
+        wait_until(lambda before=failed: len(load.outcomes("failed")) > before + 8, "writers notice")
         assert list(node.mount.iterdir()) == []
         node.kill()
         node.start()

@@ -122,7 +122,7 @@ def test_kill_points(
             if not is_killed:
                 break
     assert point > 15
-    assert (abs(found["large" if work == "spill" else "first"]) == point + 1) is (work not in ("rollback", "read"))  # type: ignore[arg-type]
+    assert (abs(found["large" if work == "spill" else "first"]) == point + 1) is (work not in ("rollback", "read"))
     sys.stdout.write(f"{done} kill points\n")
 
 

@@ -234,4 +234,4 @@ def _shorten(search: Search, program: Program) -> Program:
 
 
 # It has no fixed seed, so it exists only on request.
-test_new_random_transactions.__test__ = bool(_MINUTES)  # type: ignore[attr-defined]
+test_new_random_transactions.__test__ = bool(_MINUTES)

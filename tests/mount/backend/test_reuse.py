@@ -111,7 +111,7 @@ def test_each_thread_finds_a_connection_until_the_site_is_idle(
     connection: DatabaseWrapper, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd = [open_connection(node, alias="crowd") for _ in range(16)]
-    roles = [raw(each).role for each in crowd]  # type: ignore[attr-defined]
+    roles = [raw(each).role for each in crowd]
     for each in crowd:
         each.close()
     assert not any(role.connection.is_closed for role in roles)
@@ -172,7 +172,7 @@ def other_database() -> bytes:
         ),
         (
             # As after an exception of a signal handler.
-            lambda connection: raw(connection).transaction.locks.take_writer_lock(lambda: False),  # type: ignore[attr-defined]
+            lambda connection: raw(connection).transaction.locks.take_writer_lock(lambda: False),
             lambda raw: raw.transaction.locks.has_writer_lock,
         ),
     ],

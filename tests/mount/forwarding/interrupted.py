@@ -191,7 +191,7 @@ class Thread:
         if not is_true or next_status != 200 or self.rows(after) != 1:
             met = f"{method} {how}, {fault.what} x {fault.length}"
             self.mistakes.append(f"{met}: {status} with {found} rows, then {next_status} with {self.rows(after)}")
-            connection.discard()  # type: ignore[attr-defined]
+            connection.discard()
         return has_struck
 
 
@@ -207,9 +207,9 @@ def faults() -> Iterator[Fault]:
 
 def main() -> None:
     django.setup()
-    DatabaseFile.role = role  # type: ignore[assignment,method-assign]
-    GuardedConnection.run = run  # type: ignore[assignment,method-assign]
-    NodeFile.generation = generation  # type: ignore[assignment,method-assign]
+    DatabaseFile.role = role
+    GuardedConnection.run = run
+    NodeFile.generation = generation
     waiting.MIN_PAUSE = 0.001  # the faults last for a number of calls, not for a time
     logging.disable()  # formatting tracebacks is slow
     thread = Thread()

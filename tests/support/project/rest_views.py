@@ -15,13 +15,13 @@ from tests.support.project.models import Author
 from tests.support.project.views import add, node
 
 
-class AuthorSerializer(serializers.ModelSerializer):  # type: ignore[misc]
+class AuthorSerializer(serializers.ModelSerializer):
     class Meta:
         model = Author
         fields = ["name"]
 
 
-class Rest(APIView):  # type: ignore[misc]
+class Rest(APIView):
     """A REST framework view, which parses the body itself."""
 
     def get(self, request: Any) -> Response:
@@ -36,7 +36,7 @@ class Rest(APIView):  # type: ignore[misc]
         return Response(serializer.data, status=201, headers={"X-Node": node()})
 
 
-class TwicePerDay(SimpleRateThrottle):  # type: ignore[misc]
+class TwicePerDay(SimpleRateThrottle):
     cache = cache
     rate = "2/day"
 
@@ -44,7 +44,7 @@ class TwicePerDay(SimpleRateThrottle):  # type: ignore[misc]
         return str(request.query_params["key"])
 
 
-class Throttled(APIView):  # type: ignore[misc]
+class Throttled(APIView):
     throttle_classes = [TwicePerDay]
 
     def get(self, request: Any) -> Response:

@@ -136,7 +136,7 @@ def post(request: HttpRequest) -> JsonResponse:
 def upload(request: HttpRequest) -> JsonResponse:
     """Accept a form with a file."""
     digest, length = hashlib.sha256(), 0
-    for chunk in request.FILES["file"].chunks():  # type: ignore[union-attr]
+    for chunk in request.FILES["file"].chunks():
         digest.update(chunk)
         length += len(chunk)
     add(request.POST["name"])
@@ -578,14 +578,14 @@ async def ahandled(request: HttpRequest) -> JsonResponse:
 @handles_not_primary
 class Handled(View):
     def get(self, request: HttpRequest) -> JsonResponse:
-        response: JsonResponse = handled.__wrapped__(request)  # type: ignore[attr-defined]
+        response: JsonResponse = handled.__wrapped__(request)
         return response
 
 
 @handles_not_primary
 class AsyncHandled(View):
     async def get(self, request: HttpRequest) -> JsonResponse:
-        response: JsonResponse = await ahandled.__wrapped__(request)  # type: ignore[attr-defined]
+        response: JsonResponse = await ahandled.__wrapped__(request)
         return response
 
 

@@ -30,7 +30,7 @@ def write(request: HttpRequest) -> JsonResponse:
 
 def upload(request: HttpRequest, alias: str) -> JsonResponse:
     storage = storages[alias]
-    name = storage.save(f"{alias}.txt", request.FILES["file"])  # type: ignore[arg-type]
+    name = storage.save(f"{alias}.txt", request.FILES["file"])
     return JsonResponse({"name": name, "url": storage.url(name)})
 
 

@@ -242,7 +242,7 @@ class Machines(CleanedUp):
             self._turn_on(number)
         for number in numbers:
             log = self.directory / f"machine{number}" / "console.log"
-            wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)  # type: ignore[misc]
+            wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)
             if self.memory_limit:
                 self.run(number, show_limit(self.memory_limit))
 

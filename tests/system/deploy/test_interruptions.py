@@ -154,4 +154,4 @@ def check(found: dict[str, list[dict[str, object]]], paid: str, *, is_restore: b
     """Both databases are in the state before the command, or both in the state after it."""
     credits = [[row.get("credit") for row in found[alias] if row["text"] == paid] for alias in ("default", "other")]
     after: list[object] = [] if is_restore else [None]
-    assert credits == [[500] if found["release"] == 2 else after] * 2  # type: ignore[comparison-overlap]
+    assert credits == [[500] if found["release"] == 2 else after] * 2

@@ -148,7 +148,7 @@ class Browser:
 
     def errors(self) -> list[str]:
         """Return the errors on the console since the last call, except for the missing favicon.ico."""
-        entries = self.chrome.get_log("browser")  # type: ignore[no-untyped-call]
+        entries = self.chrome.get_log("browser")
         return [entry["message"] for entry in entries if "favicon.ico" not in entry["message"]]
 
     def wait_for_text(self, text: str) -> None:

@@ -39,7 +39,7 @@ def primary_with(status: BackupStatus) -> SupervisorStatus:
 
 def run_node(data: Path, primary: SupervisorStatus | None, seconds: int) -> dict[str, Delays]:
     watch = BackupDelayWatch(Mock(data_path=data), Mock())
-    watch._ask_primary = lambda: primary  # type: ignore[method-assign]
+    watch._ask_primary = lambda: primary
     for _ in range(seconds // 5):
         time.sleep(5)
         watch.check()

@@ -63,7 +63,7 @@ class BadStorage(MemoryStorage):
         if path.endswith(".ltx"):
             self.checksums.add(parse_header(data).after)
 
-    def delete(self, paths: list[str]) -> None:  # type: ignore[override]
+    def delete(self, paths: list[str]) -> None:
         for path in paths:
             super().delete([path])
             self.whole.delete([path])
@@ -225,7 +225,7 @@ def test_each_second(clock: Clock, tmp_path: Path, seed: int, monkeypatch: pytes
         site.decide()
     site.node.stop()
     store, whole, target = site.node.store, store_of(site.storage.whole), tmp_path / "restored"
-    destroyed = {path for path, data in whole.storage.contents.items() if site.storage.contents.get(path) != data}  # type: ignore[attr-defined]
+    destroyed = {path for path, data in whole.storage.contents.items() if site.storage.contents.get(path) != data}
     assert restored(store, target) == site.node.state, site.events
     exact = 0
     for second in range(int(site.began), int(ended) + 3):

@@ -89,7 +89,7 @@ class TestSessions:
 
     def test_subclass_of_local_sessions(self, monkeypatch: pytest.MonkeyPatch) -> None:
         module = ModuleType("own_sessions")
-        module.SessionStore = OwnSessions  # type: ignore[attr-defined]
+        module.SessionStore = OwnSessions
         monkeypatch.setitem(sys.modules, "own_sessions", module)
         with override_settings(SESSION_ENGINE="own_sessions"):
             assert ids(run_check(caches_sessions_uploads.session_warnings)) == ["W005"]

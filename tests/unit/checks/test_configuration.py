@@ -249,7 +249,7 @@ def test_every_id_is_documented_once() -> None:
 def test_litefs_check_runs_each_check_once() -> None:
     subjects = {f"litefs_{subject}" for subject in SUBJECTS}
     for check in all_checks():
-        assert len(subjects.intersection(check.tags)) == 1, check  # type: ignore[attr-defined]
+        assert len(subjects.intersection(check.tags)) == 1, check
 
 
 @pytest.mark.parametrize("command", [["check"], ["check", "--database", "default"]], ids=" ".join)

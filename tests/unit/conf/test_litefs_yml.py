@@ -26,7 +26,7 @@ def rejected_keys(section: Any = REJECTED, path: tuple[str, ...] = ()) -> list[t
 def nested(path: tuple[str, ...], value: Any) -> dict[str, Any]:
     for key in reversed(path):
         value = {key: value}
-    return value  # type: ignore[no-any-return]
+    return value
 
 
 def refusal(litefs: Path, directory: Path, config: dict[str, Any]) -> str:

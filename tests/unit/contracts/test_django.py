@@ -195,7 +195,7 @@ def test_the_registry_sets_its_event_after_the_last_ready() -> None:
     steps = []
 
     def replace_event() -> None:
-        app.apps.ready_event = Mock(set=lambda: steps.append("set"))  # type: ignore[union-attr]
+        app.apps.ready_event = Mock(set=lambda: steps.append("set"))
         steps.append("ready")
 
     with patch.object(app, "ready", replace_event):

@@ -102,7 +102,7 @@ def test_isolated_runs_get_no_further_patch(sources: dict[Path, str]) -> None:
         ("class A(dict):\n _b: int\n def c(self): self._d = self._b", "_b"),
         ("import time\ntime.sleep = print", "time.sleep"),
         ("import time\nsetattr(time, 'sleep', print)", "time.sleep"),
-        ("a.b = print  # type: ignore[method-assign]", "a.b"),
+        ("a.b = print", "a.b"),
         ("import sys\nsys.setprofile(print)", "sys.setprofile"),
     ],
 )

@@ -36,7 +36,7 @@ async def test_the_function_of_asgiref_that_calls_a_view() -> None:
 
 
 def dns_provider(name: str) -> Any:
-    config = ConfigResolver()  # type: ignore[no-untyped-call]
+    config = ConfigResolver()
     config.with_dict({"provider_name": name, "domain": "shop.test", name: {"auth_token": "fake"}})
     return load_provider_module(name).Provider(config)
 

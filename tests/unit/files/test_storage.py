@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db
 storage = DatabaseStorage()
 
 
-class Interrupted(File):  # type: ignore[type-arg]
+class Interrupted(File):
     """A file whose second chunk cannot be read."""
 
     def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
@@ -107,7 +107,7 @@ def test_large_file_appears_when_it_is_complete() -> None:
     """Each chunk has its own transaction, so that others can write in between."""
     seen: list[Any] = []
 
-    class Watched(ContentFile):  # type: ignore[type-arg]
+    class Watched(ContentFile):
         def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
             for chunk in super().chunks(chunk_size):
                 seen.append((connection.in_atomic_block, Chunk.objects.count(), storage.exists("a.bin")))

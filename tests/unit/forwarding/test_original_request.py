@@ -114,13 +114,13 @@ def test_variables(receiver: str) -> None:
 def test_values_of_other_middleware(kind: str) -> None:
     """Tracing libraries store values in the request before this middleware, and read them after it."""
     request = create(kind, [("Cookie", "a=1")])
-    request.META["a-tracer.span"] = request.span = object()  # type: ignore[attr-defined]
+    request.META["a-tracer.span"] = request.span = object()
     assert request.COOKIES == {"a": "1"}
     original = keep_original(request)
     hop = Hop(source="a", target="b", scheme="http", client="x", digest="", issued=0, until=0)
     parts = keep_original(create(kind, [("Host", "x"), ("Cookie", "b=2")])).signed_parts()
     original.restore(hop, parts)
-    assert request.META["a-tracer.span"] is request.span  # type: ignore[attr-defined]
+    assert request.META["a-tracer.span"] is request.span
     assert request.COOKIES == {"b": "2"}
 
 

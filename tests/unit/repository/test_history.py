@@ -30,7 +30,7 @@ def visit(number: int, began: float, **fields: object) -> Visit:
         value=number,
         session=number,
     )
-    return replace(done, **fields)  # type: ignore[arg-type]
+    return replace(done, **fields)
 
 
 def read(number: int, began: float, **fields: object) -> Visit:

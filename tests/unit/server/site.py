@@ -107,7 +107,7 @@ def closing(request: HttpRequest, pieces: int) -> HttpResponse:
 
 def afterwards(request: HttpRequest) -> HttpResponse:
     response = HttpResponse(PIECE, headers={"Content-Length": len(PIECE)})
-    response._resource_closers.append(lambda: wait_for_gate(request, "afterwards"))  # type: ignore[attr-defined]
+    response._resource_closers.append(lambda: wait_for_gate(request, "afterwards"))
     return response
 
 
@@ -120,7 +120,7 @@ def digest(request: HttpRequest) -> HttpResponse:
 
 def large(request: HttpRequest, pieces: int) -> HttpResponse:
     response = HttpResponse(PIECE * pieces)
-    response._resource_closers.append(lambda: note("ended large"))  # type: ignore[attr-defined]
+    response._resource_closers.append(lambda: note("ended large"))
     return response
 
 

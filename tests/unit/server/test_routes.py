@@ -26,7 +26,7 @@ class AppHooks(URLResolver):
 
 class TenantPrefix(RegexPattern):
     @property
-    def regex(self) -> Any:  # type: ignore[override]
+    def regex(self) -> Any:
         raise AssertionError("A pattern may use the database.")
 
 

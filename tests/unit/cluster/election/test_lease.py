@@ -193,7 +193,7 @@ async def test_a_lease_that_took_long_to_confirm_is_renewed_at_once(lease: Lease
     def propose_slowly(command: Command, done: Callable[[CommandResult | None], None]) -> None:
         asyncio.get_running_loop().call_later(0.1, propose, command, done)
 
-    member.propose = propose_slowly  # type: ignore[method-assign]
+    member.propose = propose_slowly
     assert await lease.acquire("s1", "") is DONE
     answered = now()
     await asyncio.gather(*lease._tasks)
@@ -304,7 +304,7 @@ async def test_litefs_ends_while_the_start_is_stored(lease: LeaseService, member
         loop.call_soon_threadsafe(leave)
         assert has_left.wait(30)
 
-    member.store_start = store_start  # type: ignore[method-assign]
+    member.store_start = store_start
     assert await lease.acquire("s1", "") is not DONE
     assert member.published == []
     assert member.state.lease is None
@@ -316,7 +316,7 @@ async def test_no_lease_if_storing_the_start_takes_too_long(lease: LeaseService,
     def store_start(grants: int) -> None:
         clock.now += 2 * TTL
 
-    member.store_start = store_start  # type: ignore[method-assign]
+    member.store_start = store_start
     assert await lease.acquire("s1", "") is UNKNOWN
     assert await lease.renew("s1") is REFUSED
     assert member.published == []
@@ -449,7 +449,7 @@ async def test_no_deadline_if_the_lease_ends_right_after_its_renewal(lease: Leas
         if isinstance(command, Barrier):
             member.apply(Release(session="s1", grant=1))
 
-    member.propose = propose_and_release  # type: ignore[method-assign]
+    member.propose = propose_and_release
     await lease.renew("s1")
     assert member.published[-1] == 0.0
 
@@ -713,7 +713,7 @@ async def test_only_a_fixed_primary_without_replicas_may_have_an_older_disk(
 
 async def test_the_first_election_waits_for_this_nodes_positions(lease: LeaseService, member: FakeMember) -> None:
     member.reports.is_first_election = True
-    member.positions = None  # type: ignore[assignment]
+    member.positions = None
     assert await lease.acquire("s1", "") is REFUSED
     assert lease.candidacy.refusal is None, "nothing is known to be wrong"
     member.positions = {}

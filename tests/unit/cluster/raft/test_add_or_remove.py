@@ -285,7 +285,7 @@ def test_random_faults_and_changes(start: Start, seed: int) -> None:
 
     def all_commit() -> bool:
         for name, node in cluster.nodes.items():
-            node.propose(Barrier(), lambda result, name=name: results.update({name: result}))  # type: ignore[misc]
+            node.propose(Barrier(), lambda result, name=name: results.update({name: result}))
         return results.keys() == cluster.names and all(results.values())
 
     cluster.run_until(all_commit)

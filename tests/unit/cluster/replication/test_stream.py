@@ -41,7 +41,7 @@ def test_all_kinds_of_frames_in_any_parts() -> None:
     chance = random.Random(1)
     for most in (1, 9, 1000, len(data)):
         events: list[object] = []
-        parser, at = StreamParser(lambda events=events: Recorder(events)), 0  # type: ignore[misc]
+        parser, at = StreamParser(lambda events=events: Recorder(events)), 0
         while at < len(data):
             size = chance.randint(1, most)
             parser.feed(data[at : at + size])

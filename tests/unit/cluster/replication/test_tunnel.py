@@ -105,7 +105,7 @@ def test_a_burst_of_requests_has_no_unknown_outcome(tmp_path: Path) -> None:
         options = {"method": "POST", "target": "/", "headers": [], "body": in_memory(b""), "tunnel": tunnel}
         async with ThreadSensitiveContext():
             with pytest.raises(NotSent):
-                await http_client.asend(OutgoingRequest(url="http://x", timeout=60, connect_timeout=60, **options))  # type: ignore[arg-type]
+                await http_client.asend(OutgoingRequest(url="http://x", timeout=60, connect_timeout=60, **options))
 
     async def run() -> None:
         await asyncio.gather(*(send(find_tunnel(tmp_path, "web2")) for _ in range(200)))

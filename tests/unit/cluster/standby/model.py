@@ -218,7 +218,7 @@ class Cluster(NamedTuple):
 
     def changed(self, name: str, **fields: object) -> Cluster:
         index = NAMES.index(name)
-        node = self.nodes[index]._replace(**fields)  # type: ignore[arg-type]
+        node = self.nodes[index]._replace(**fields)
         return self._replace(nodes=(*self.nodes[:index], node, *self.nodes[index + 1 :]))
 
 

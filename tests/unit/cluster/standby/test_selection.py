@@ -60,7 +60,7 @@ class Primary:
         self.lags: dict[str, float] = {}
         writer = ReceivedFileWriter(directory)
         self.file = ReceivedFile(directory)
-        self.member.reports.is_stored = lambda version: version <= self.stored_version  # type: ignore[method-assign]
+        self.member.reports.is_stored = lambda version: version <= self.stored_version
         self.standby = Standby(
             self.member,
             Confirmations(self.member, set(names[1:]), writer, is_strict, self._records, candidates),

@@ -112,7 +112,7 @@ def caddyfile_without_web2(directory: Path, text: str) -> str:
     pack(directory, {"web1/public.Caddyfile": text})
     copy_without_machines(directory / "old.tar", directory / "new.tar", ["web2"])
     with tarfile.open(directory / "new.tar") as tar:
-        return tar.extractfile("web1/public.Caddyfile").read().decode()  # type: ignore[union-attr]
+        return tar.extractfile("web1/public.Caddyfile").read().decode()
 
 
 def test_a_peer_leaves_the_real_template(tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_machines_leave_a_release(tmp_path: Path) -> None:
     assert (release.nodes, release.readers, release.venv) == (["web1", "web22"], [], "a")
     assert "a" not in (release.id, release.fingerprint)
     with tarfile.open(tmp_path / "new.tar") as tar:
-        found = {entry.name: tar.extractfile(entry).read().decode() for entry in tar}  # type: ignore[union-attr]
+        found = {entry.name: tar.extractfile(entry).read().decode() for entry in tar}
     assert json.loads(found["release.json"])["later"] == "a"
     assert found == files | {
         "release.json": found["release.json"],

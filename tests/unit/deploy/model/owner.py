@@ -157,7 +157,7 @@ class Owner:
             self.world.checkout = tuple(file.load()[0].machines)
 
         file, output = _SettingsFile(settings_text(self.world.checkout)), io.StringIO()
-        console = Console(output, output, is_interactive=False, verbosity=0)  # type: ignore[arg-type]
+        console = Console(output, output, is_interactive=False, verbosity=0)
         deployment = object.__new__(Deployment)
         settings = file.load()[0]
         vars(deployment).update(console=console, temporary=self._directory, file=file)

@@ -150,4 +150,4 @@ def test_a_rollback_asks_after_an_interrupted_move_of_uploads(owner: Owner, monk
     monkeypatch.setattr(installing, "read_stored", read_stored)
     monkeypatch.setattr(Console, "insist", Mock(side_effect=DeployError("Canceled.")))
     assert owner.run(world, "rollback")[0] == 1
-    assert "does not use the shared directory" in Console.insist.call_args.args[0]  # type: ignore[attr-defined]
+    assert "does not use the shared directory" in Console.insist.call_args.args[0]

@@ -74,7 +74,7 @@ def pack(code: str, names: tuple[str, ...]) -> Release:
 @cache
 def manifest(id: str) -> dict[str, Any]:
     with tarfile.open(fileobj=io.BytesIO(_ARCHIVES[id])) as tar:
-        return dict(json.load(tar.extractfile("release.json")))  # type: ignore[arg-type]
+        return dict(json.load(tar.extractfile("release.json")))
 
 
 @cache

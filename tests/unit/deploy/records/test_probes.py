@@ -67,7 +67,7 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
     monkeypatch.setattr(probes, "time", Mock(monotonic=Mock(return_value=0)))
     probes._public_context.cache_clear()
     with server:
-        yield probes.time.monotonic  # type: ignore[attr-defined]
+        yield probes.time.monotonic
     probes._public_context.cache_clear()
 
 

@@ -149,7 +149,7 @@ def test_a_failing_provider(bench: Bench, retry_after: int, times: list[int]) ->
 @pytest.mark.usefixtures("_files")
 def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
-    link._config.name = "a"  # type: ignore[misc]
+    link._config.name = "a"
     assert link.update() == []
     layout.DNS_PROGRAM.parent.mkdir()
     Briefing(expires=time.monotonic() + 99, may_change=True, views={"b": {"a.test": {A: Verdict.DOWN}}}).write_to(

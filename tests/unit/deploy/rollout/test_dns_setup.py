@@ -103,7 +103,7 @@ def check_records(state: State) -> Findings:
 
 
 def configured(cluster: Cluster) -> list[Config | None]:
-    calls = cluster.machines[0].change.call_args_list  # type: ignore[attr-defined]
+    calls = cluster.machines[0].change.call_args_list
     return [Config.parse(each.kwargs["data"]) for each in calls if each.args[0] == "configure_dns"]
 
 
@@ -134,7 +134,7 @@ def test_the_service_gets_the_version_of_the_release(provider: Mock, tmp_path: P
     setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
     setup.check()
     setup.install(Mock(id="old"))
-    call = cluster.machines[0].change.call_args_list[0].args  # type: ignore[attr-defined]
+    call = cluster.machines[0].change.call_args_list[0].args
     script = (ROOT / "litefs_django/deploy/as_root/machine.sh").read_text()
     (function,) = re.findall(r"(?ms)^install_dns\(\).*?^}", script)
     fakes = "".join(f'{name}() {{ echo "$@"; }}\n' for name in ("id", "install", "quietly", "rm", "sync", "touch"))

@@ -122,7 +122,7 @@ def test_later_release(member: Member) -> None:
 
 async def test_slow_member_does_not_fill_the_memory() -> None:
     found = NodeConnections("web1", ["web2"], wake=lambda: None)
-    running = asyncio.create_task(found.run(connect=lambda member: asyncio.Event().wait()))  # type: ignore[arg-type, return-value]
+    running = asyncio.create_task(found.run(connect=lambda member: asyncio.Event().wait()))
     own, other = socket.socketpair()
     with other:
         reader, writer = await accept(own)
