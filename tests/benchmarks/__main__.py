@@ -11,8 +11,8 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits costs deployed directories distances failover hold hop losses many_files migrations "
-    "operations queues site sizes steady strangers uploads versions workers"
+    "backup caches costs deployed directories distances failover hold hop losses many_files migrations "
+    "operations queues site sizes steady strangers versions workers"
 )
 
 

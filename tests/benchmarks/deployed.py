@@ -15,7 +15,6 @@ need only this version's machines.
 - `reads` deploys `READS = ["*"]`, and counts only the machine that gets the page. "now" is the rate at which each of
   the three machines uses one core.
 - The idle CPU time is that of one machine in a second. "launcher" is the process that starts gunicorn.
-- The `atomic()` blocks are those of `commits`, with 16 writers on local nodes. The machines are off by then.
 
 Arguments select parts. LITEFS_BENCH_TURNS is the number of each side's turns.
 """
@@ -32,7 +31,6 @@ from functools import partial
 from statistics import median
 from typing import Any
 
-from tests.benchmarks import blocks
 from tests.benchmarks.deployed_cpu import KINDS, cpu_ms
 from tests.benchmarks.deployed_sites import FORM, PAGE, STATIC, WRITE, Sample, Site, divide
 from tests.released import LAST
@@ -42,7 +40,7 @@ DEPLOYS = 3
 SECONDS = 2
 IDLE_SECONDS = 3
 NOW = "now"
-SELECTABLE_PARTS = ["pages", "hop", "writes", "idle", "deploys", "reads", "blocks"]
+SELECTABLE_PARTS = ["pages", "hop", "writes", "idle", "deploys", "reads"]
 # The request, and where it is sent.
 PAGES = [(PAGE, "primary"), (PAGE, "replica"), (STATIC, "primary")]
 WRITES = [(name, where) for name in (WRITE, FORM) for where in ("primary", "replica")]
@@ -54,25 +52,20 @@ def run(*parts: str) -> list[Row]:
     if os.geteuid() or shutil.which("wrk") is None:
         raise SystemExit("This benchmark needs root, and Debian's package wrk.")
     selected = set(parts or SELECTABLE_PARTS)
-    rows: list[Row] = []
-    if selected != {"blocks"}:
-        with ExitStack() as stack, redirect_stdout(sys.stderr):
-            sites = {NOW: Site(stack)}
-            sites[NOW].start_plain_site()
-            if selected - {"hop", "reads", "blocks"}:
-                sites[LAST] = Site(stack, LAST)
-            on_machines = {
-                "pages": measure_requests(sites, PAGES),
-                "hop": measure_hop(sites[NOW]),
-                "writes": measure_requests(sites, WRITES),
-                "idle": measure_idle(sites),
-                "deploys": measure_deploys(sites),
-                "reads": measure_reads(sites[NOW]),  # last, because it changes the settings
-            }
-            rows += [row for part, measuring in on_machines.items() if part in selected for row in measuring]
-    if "blocks" in selected:
-        rows += measure_blocks()
-    return rows
+    with ExitStack() as stack, redirect_stdout(sys.stderr):
+        sites = {NOW: Site(stack)}
+        sites[NOW].start_plain_site()
+        if selected - {"hop", "reads"}:
+            sites[LAST] = Site(stack, LAST)
+        measurements = {
+            "pages": measure_requests(sites, PAGES),
+            "hop": measure_hop(sites[NOW]),
+            "writes": measure_requests(sites, WRITES),
+            "idle": measure_idle(sites),
+            "deploys": measure_deploys(sites),
+            "reads": measure_reads(sites[NOW]),  # last, because it changes the settings
+        }
+        return [row for part, measuring in measurements.items() if part in selected for row in measuring]
 
 
 def table(figures: list[Row]) -> list[list[str]]:
@@ -145,12 +138,6 @@ def measure_deploys(sites: dict[str, Site]) -> Iterator[Row]:
     yield from _rows("first deploy, seconds", {side: [site.first_deploy] for side, site in sites.items()})
     samples = _take_turns({side: site.deploy for side, site in sites.items()}, DEPLOYS)
     yield from _rows("deploy of a line, seconds", samples)
-
-
-def measure_blocks() -> Iterator[Row]:
-    with ExitStack() as stack:
-        samples = _take_turns(blocks.start_sides(stack, NOW), TURNS)
-    yield from _rows("atomic() blocks a second", samples)
 
 
 def _take_turns(sides: Mapping[str, Callable[[], Sample]], turns: int) -> dict[str, list[Sample]]:

@@ -37,12 +37,12 @@ def installed_version() -> str | None:
 
 
 @contextmanager
-def postgresql(standbys: int = 0) -> Iterator[dict[str, Any] | None]:
+def postgresql() -> Iterator[dict[str, Any] | None]:
     """Like `running_servers`, but yield the DATABASES entry, or None if the package is missing."""
     if _find_programs() is None:
         yield None
         return
-    with running_servers(standbys) as servers:
+    with running_servers(standbys=0) as servers:
         yield servers.database
 
 
