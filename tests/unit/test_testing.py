@@ -26,7 +26,6 @@ from tests.support.machine import ROOT
 from tests.support.markdown import code_blocks
 from tests.support.project import helper_views
 from tests.support.project.models import Tag
-from tests.unit.contracts import covers
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]
@@ -97,7 +96,6 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
 
 
 @pytest.mark.slow
-@covers("ClientHandler.__call__", "AsyncClientHandler.__call__", "_body_file")
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("has_engine", [True, False])
 def test_requests(
@@ -146,7 +144,6 @@ def test_an_outage(settings: Any, capsys: pytest.CaptureFixture[str], is_async: 
     assert names() == []
 
 
-@covers("CursorWrapper.execute", "CursorWrapper.executemany", "Atomic.__enter__", "Atomic.__exit__")
 @pytest.mark.usefixtures("database")
 def test_writes_outside_of_requests() -> None:
     tag = Tag.objects.create(name="before")

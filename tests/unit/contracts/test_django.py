@@ -31,14 +31,11 @@ from django.urls.resolvers import RegexPattern
 from django.utils._os import safe_join
 from django.utils.log import log_response
 
-from tests.unit.contracts import covers
-
 
 def view(request: HttpRequest) -> HttpResponse:
     return HttpResponse("page")
 
 
-@covers("handlers.base.convert_exception_to_response", "BaseHandler.resolve_request")
 @override_settings(MIDDLEWARE=["django.middleware.http.ConditionalGetMiddleware"])
 def test_the_handler_wraps_each_layer_and_asks_for_the_view() -> None:
     handler = base.BaseHandler()
@@ -49,7 +46,6 @@ def test_the_handler_wraps_each_layer_and_asks_for_the_view() -> None:
         assert handler.get_response(RequestFactory().get("/unknown")).status_code == 200
 
 
-@covers("BaseHandler.get_response", "BaseHandler.get_response_async")
 def test_each_client_asks_the_handler() -> None:
     with patch.object(base.BaseHandler, "get_response", return_value=HttpResponse(status=202)):
         assert Client().get("/").status_code == 202
@@ -57,14 +53,12 @@ def test_each_client_asks_the_handler() -> None:
         assert async_to_sync(AsyncClient().get)("/").status_code == 202
 
 
-@covers("StaticFilesHandler._should_handle")
 @override_settings(STATIC_URL="/static/")
 def test_the_development_server_tells_which_paths_it_serves() -> None:
     handler = StaticFilesHandler(Mock())
     assert [handler._should_handle(path) for path in ("/static/a", "/media/a")] == [True, False]
 
 
-@covers("response_for_exception")
 def test_the_function_that_reports_errors() -> None:
     failing = exception.convert_exception_to_response(Mock(side_effect=ValueError))
     with patch.object(got_request_exception, "send", side_effect=KeyError), pytest.raises(KeyError) as caught:
@@ -72,7 +66,6 @@ def test_the_function_that_reports_errors() -> None:
     assert "response_for_exception" in [call.name for call in traceback.extract_tb(caught.tb)]
 
 
-@covers("request._stream", "request._read_started", "request._body")
 @pytest.mark.parametrize("is_asgi", [False, True])
 def test_a_body_can_be_read_again(is_asgi: bool) -> None:
     request: Any = RequestFactory().post("/", b"old", content_type="text/plain")
@@ -87,7 +80,6 @@ def test_a_body_can_be_read_again(is_asgi: bool) -> None:
     assert request.body == request._body == b"new"
 
 
-@covers("response._resource_closers")
 def test_a_response_calls_its_closers() -> None:
     response: Any = HttpResponse()
     file = io.BytesIO()
@@ -97,7 +89,6 @@ def test_a_response_calls_its_closers() -> None:
     assert file.closed
 
 
-@covers("signal._live_receivers")
 @pytest.mark.parametrize("signal", [request_started, request_finished])
 def test_a_signal_asks_itself_for_its_receivers(signal: Any) -> None:
     receiver, areceiver = Mock(), AsyncMock()
@@ -106,7 +97,6 @@ def test_a_signal_asks_itself_for_its_receivers(signal: Any) -> None:
     assert (receiver.call_count, areceiver.await_count) == (1, 1)
 
 
-@covers("response._has_been_logged")
 @pytest.mark.parametrize("is_marked", [False, True])
 def test_a_marked_response_is_not_logged(is_marked: bool) -> None:
     response: Any = HttpResponse(status=503)
@@ -116,13 +106,11 @@ def test_a_marked_response_is_not_logged(is_marked: bool) -> None:
     assert logger.error.called != is_marked
 
 
-@covers("FileSystemStorage._allow_overwrite")
 @pytest.mark.parametrize("allowed", [False, True])
 def test_a_storage_records_whether_it_overwrites(allowed: bool) -> None:
     assert vars(FileSystemStorage(allow_overwrite=allowed))["_allow_overwrite"] is allowed
 
 
-@covers("session.save")
 @override_settings(SESSION_SAVE_EVERY_REQUEST=True)
 def test_only_save_writes_a_session() -> None:
     """A query would fail this test."""
@@ -135,21 +123,18 @@ def test_only_save_writes_a_session() -> None:
     save.assert_called_once()
 
 
-@covers("view._non_atomic_requests", "ResolverMatch._func_path")
 def test_the_attributes_of_a_view() -> None:
     marked = transaction.non_atomic_requests("other")(lambda request: None)
     assert vars(marked)["_non_atomic_requests"] == {"other"}
     assert ResolverMatch(view, (), {})._func_path == f"{__name__}.view"
 
 
-@covers("URLResolver.url_patterns")
 def test_a_resolver_stores_its_loaded_patterns() -> None:
     resolver = URLResolver(RegexPattern("^/"), "tests.unit.urls")
     assert "url_patterns" not in vars(resolver)
     assert resolver.url_patterns is vars(resolver)["url_patterns"]
 
 
-@covers("FieldFile.url", "FieldFile._committed")
 def test_an_assigned_file_is_not_committed() -> None:
     field = models.FileField(storage=FileSystemStorage(base_url="/media/"))
     field.set_attributes_from_name("file")
@@ -161,7 +146,6 @@ def test_an_assigned_file_is_not_committed() -> None:
     assert ImageFieldFile.url is FieldFile.url
 
 
-@covers("Storage._open", "Storage._save", "Storage.__getattribute__", "FileSystemStorage.location.func")
 def test_a_storage_can_be_moved_and_observed(tmp_path: Path) -> None:
     read = Mock(side_effect=object.__getattribute__)
     with (
@@ -174,14 +158,12 @@ def test_a_storage_can_be_moved_and_observed(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_text() == "text"
 
 
-@covers("utils._os")
 def test_safe_join() -> None:
     assert safe_join("/a", "b") == "/a/b"
     with pytest.raises(SuspiciousFileOperation):
         safe_join("/a", "../ab")
 
 
-@covers("AppConfig.create", "app.ready")
 def test_the_registry_starts_the_created_app() -> None:
     app = AppConfig.create("json")
     with patch.object(AppConfig, "create", return_value=app), patch.object(app, "ready") as ready:
@@ -189,7 +171,6 @@ def test_the_registry_starts_the_created_app() -> None:
     ready.assert_called_once_with()
 
 
-@covers("apps.ready_event")
 def test_the_registry_sets_its_event_after_the_last_ready() -> None:
     app = AppConfig.create("json")
     steps = []
@@ -203,7 +184,6 @@ def test_the_registry_sets_its_event_after_the_last_ready() -> None:
     assert steps == ["ready", "set"]
 
 
-@covers("settings._wrapped", "_TestState")
 def test_the_settings_of_a_test() -> None:
     assert vars(conf.settings)["_wrapped"].ROOT_URLCONF == conf.settings.ROOT_URLCONF
     state = vars(utils)["_TestState"]

@@ -26,7 +26,7 @@ from django.test import TestCase
 from django.utils import timezone
 from pytest_django import DjangoDbBlocker
 
-from tests.unit.contracts import covers, spy
+from tests.unit.contracts import spy
 
 
 @pytest.fixture
@@ -43,7 +43,6 @@ def plain(tmp_path: Path, django_db_blocker: DjangoDbBlocker) -> Iterator[Any]:
     connections["default"] = ours
 
 
-@covers("DatabaseWrapper._start_transaction_under_autocommit", "DatabaseWrapper._commit", "DatabaseWrapper._rollback")
 @pytest.mark.parametrize("end", ["_commit", "_rollback"])
 def test_atomic_calls_the_steps(plain: Any, end: str) -> None:
     with (
@@ -57,7 +56,6 @@ def test_atomic_calls_the_steps(plain: Any, end: str) -> None:
     ended.assert_called_once_with(plain)
 
 
-@covers("BaseDatabaseWrapper.connect", "DatabaseWrapper._close")
 def test_only_these_methods_open_and_close(plain: Any) -> None:
     with patch.object(BaseDatabaseWrapper, "connect"):
         plain.ensure_connection()
@@ -70,7 +68,6 @@ def test_only_these_methods_open_and_close(plain: Any) -> None:
     raw.close()
 
 
-@covers("CursorWrapper._execute", "CursorWrapper._executemany")
 @pytest.mark.parametrize("method", ["execute", "executemany"])
 def test_statements_pass_the_private_methods(plain: Any, method: str) -> None:
     with patch.object(CursorWrapper, f"_{method}") as private, plain.cursor() as cursor:
@@ -78,7 +75,6 @@ def test_statements_pass_the_private_methods(plain: Any, method: str) -> None:
     assert private.call_args.args[:2] == ("no SQL", [1])
 
 
-@covers("CursorWrapper.callproc")
 def test_procedures_pass_no_execute_wrapper(plain: Any) -> None:
     driver = Mock()
     with plain.execute_wrapper(Mock(side_effect=AssertionError)):
@@ -86,15 +82,12 @@ def test_procedures_pass_no_execute_wrapper(plain: Any) -> None:
     driver.callproc.assert_called_once_with("name")
 
 
-@covers("DatabaseWrapper._thread_sharing_count")
 def test_thread_sharing(plain: Any) -> None:
     assert plain._thread_sharing_count == 0
     plain.inc_thread_sharing()
     assert plain._thread_sharing_count == 1
 
 
-@covers("DatabaseWrapper.run_on_commit", "DatabaseWrapper.savepoint_ids")
-@covers("DatabaseWrapper.run_commit_hooks_on_set_autocommit_on")
 def test_commit_hooks_can_be_postponed(plain: Any) -> None:
     hook = Mock()
     with transaction.atomic(), transaction.atomic():
@@ -110,7 +103,6 @@ def test_commit_hooks_can_be_postponed(plain: Any) -> None:
     hook.assert_called_once_with()
 
 
-@covers("sqlite3._functions")
 def test_one_module_registers_all_functions(plain: Any) -> None:
     callers = []
 
@@ -126,7 +118,6 @@ def test_one_module_registers_all_functions(plain: Any) -> None:
     assert other.create_function.called
 
 
-@covers("DatabaseCreation._get_test_db_name", "DatabaseCreation._clone_test_db")
 def test_test_databases(plain: Any) -> None:
     assert plain.creation._get_test_db_name() == plain.settings_dict["TEST"]["NAME"]
     with patch.object(plain.creation, "_get_test_db_name", return_value=":memory:"):
@@ -136,7 +127,6 @@ def test_test_databases(plain: Any) -> None:
     clone.assert_called_once_with("1", 0, True)
 
 
-@covers("Atomic._from_testcase")
 def test_blocks_of_a_test_case_are_marked(plain: Any) -> None:
     case: Any = TestCase
     blocks = case._enter_atomics()
@@ -146,7 +136,6 @@ def test_blocks_of_a_test_case_are_marked(plain: Any) -> None:
     assert marks == [True, False]
 
 
-@covers("DatabaseSchemaEditor.deferred_sql", "handle_autom2m")
 def test_altering_a_table_differs_from_deleting_it(plain: Any) -> None:
     migration = migrations.Migration("first", "shop")
     vars(migration)["operations"] = [
@@ -161,7 +150,6 @@ def test_altering_a_table_differs_from_deleting_it(plain: Any) -> None:
     assert plain.introspection.table_names() == ["later"]
 
 
-@covers("schema_editor.__class__")
 def test_only_run_python_itself_reads_the_connection(plain: Any) -> None:
     readers = set()
     editor = plain.schema_editor()
@@ -176,8 +164,6 @@ def test_only_run_python_itself_reads_the_connection(plain: Any) -> None:
     assert readers == {migrations.RunPython.__module__}
 
 
-@covers("MigrationExecutor.apply_migration", "pre_migrate.send", "post_migrate.send")
-@covers("migration_progress_callback", "Migration.operations")
 def test_the_steps_of_migrate(plain: Any) -> None:
     steps = Mock()
 
@@ -198,7 +184,6 @@ def test_the_steps_of_migrate(plain: Any) -> None:
     assert str(apply.call_args.args[2]) == "sessions.0001_initial"
 
 
-@covers("migrate.MigrationExecutor", "migrate.emit_post_migrate_signal", "MigrationExecutor.migration_plan")
 def test_migrate_takes_another_plan(plain: Any) -> None:
     class Executor(MigrationExecutor):
         def migration_plan(self, targets: Any, clean_start: bool = False) -> Any:
@@ -214,7 +199,6 @@ def test_migrate_takes_another_plan(plain: Any) -> None:
     assert applied == [("sessions",), ("contenttypes",)]
 
 
-@covers("MigrationLoader.load_disk")
 def test_the_graph_follows_the_loaded_migrations() -> None:
     class Loader(MigrationLoader):
         def load_disk(self) -> None:
@@ -224,7 +208,6 @@ def test_the_graph_follows_the_loaded_migrations() -> None:
     assert ("auth", "0001_initial") in Loader(None).graph.forwards_plan(("sessions", "0001_initial"))
 
 
-@covers("DatabaseCache._base_set", "DatabaseCache._cull", "DatabaseCache._table", "DatabaseCache._max_entries")
 def test_the_database_cache(plain: Any) -> None:
     call_command("createcachetable", "entries")
     cache: Any = DatabaseCache("entries", {"OPTIONS": {"MAX_ENTRIES": 1, "CULL_FREQUENCY": 2}})

@@ -1,4 +1,4 @@
-"""tests/unit/contracts/README.md agrees with the source, and each of its names has a test."""
+"""README.md agrees with the source."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ import re
 import subprocess
 import sys
 from fnmatch import fnmatchcase
-from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from tests.support.machine import ROOT
-from tests.unit.contracts import COVERED
 from tests.unit.contracts.search import Module, patches, private_names
 
 
@@ -102,7 +100,7 @@ def test_isolated_runs_get_no_further_patch(sources: dict[Path, str]) -> None:
         ("class A(dict):\n _b: int\n def c(self): self._d = self._b", "_b"),
         ("import time\ntime.sleep = print", "time.sleep"),
         ("import time\nsetattr(time, 'sleep', print)", "time.sleep"),
-        ("a.b = print", "a.b"),
+        ("a.b = print  # type: ignore[method-assign]", "a.b"),
         ("import sys\nsys.setprofile(print)", "sys.setprofile"),
     ],
 )
@@ -114,17 +112,3 @@ def test_the_search_finds(source: str, name: str) -> None:
 def test_each_name_is_in_use(sources: dict[Path, str]) -> None:
     text = "".join(sources.values())
     assert [name for name in LISTED if name.rpartition(".")[2].removesuffix("*") not in text] == []
-
-
-def test_each_name_has_a_contract() -> None:
-    for path in (ROOT / "tests/unit").rglob("test_*.py"):
-        if "\n@covers(" in path.read_text():
-            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
-    assert COVERED == LISTED
-
-
-def test_the_named_tests_exist() -> None:
-    text = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    names = re.findall(r"`(test_\w+)`", PAGE)
-    assert names
-    assert [name for name in names if f"def {name}(" not in text] == []

@@ -23,10 +23,7 @@ from lexicon._private.discovery import find_missing_extras, find_providers, load
 from lexicon.config import ConfigResolver
 from prometheus_client import Counter, mmap_dict, values
 
-from tests.unit.contracts import covers
 
-
-@covers("sys._current_frames", "SyncToAsync.thread_handler")
 async def test_the_function_of_asgiref_that_calls_a_view() -> None:
     def view() -> list[tuple[str, str]]:
         calls = traceback.extract_stack(sys._current_frames()[threading.get_ident()])
@@ -41,7 +38,6 @@ def dns_provider(name: str) -> Any:
     return load_provider_module(name).Provider(config)
 
 
-@covers("lexicon._private", "Provider._get", "Provider._post", "Provider._patch")
 @pytest.mark.parametrize(("method", "argument"), [("get", "query_params"), ("post", "data"), ("patch", "data")])
 def test_the_requests_of_lexicon(method: str, argument: str) -> None:
     """tests/system/programs/dns sends them to a server."""
@@ -52,7 +48,6 @@ def test_the_requests_of_lexicon(method: str, argument: str) -> None:
     assert request.call_args.kwargs[argument] == {"a": 1}
 
 
-@covers("Provider._hetzner_impl", "Provider._rrset_url", "Provider._wait_for_action")
 def test_the_actions_of_hetzner() -> None:
     assert "hetzner" in find_providers()
     assert find_missing_extras("hetzner") == []
@@ -63,7 +58,6 @@ def test_the_actions_of_hetzner() -> None:
         assert not api._wait_for_action({"status": "error"})
 
 
-@covers("Consumer._signum", "Consumer.worker_threads", "task.execute")
 def test_the_consumer_of_huey() -> None:
     huey = MemoryHuey()
     consumer = huey.create_consumer(workers=1)
@@ -82,7 +76,6 @@ def test_the_consumer_of_huey() -> None:
     assert huey.execute(task) == "replaced"
 
 
-@covers("Huey._registry")
 def test_the_periodic_tasks_of_huey() -> None:
     huey = MemoryHuey()
     assert not huey._registry.periodic_tasks
@@ -90,7 +83,6 @@ def test_the_periodic_tasks_of_huey() -> None:
     assert [task.name for task in huey._registry.periodic_tasks] == ["report"]
 
 
-@covers("settings.FILE_UPLOAD_TEMP_DIR")
 def test_django_reads_the_directory_for_each_large_upload(settings: Any, tmp_path: Path) -> None:
     for directory, expected in ((tmp_path, tmp_path), (None, Path(tempfile.gettempdir()))):
         settings.FILE_UPLOAD_TEMP_DIR = directory
@@ -98,7 +90,6 @@ def test_django_reads_the_directory_for_each_large_upload(settings: Any, tmp_pat
             assert Path(upload.temporary_file_path()).parent == expected
 
 
-@covers("MmapedDict")
 def test_a_file_of_metrics_fits_into_the_reserved_space(tmp_path: Path) -> None:
     file_class = vars(mmap_dict)["MmapedDict"]
     keys = ["k" * length for length in range(1, 10)]
@@ -112,7 +103,6 @@ def test_a_file_of_metrics_fits_into_the_reserved_space(tmp_path: Path) -> None:
     assert [row[:2] for row in file_class.read_all_values_from_file(path)] == [(key, 2.0) for key in keys]
 
 
-@covers("metric._lock", "values.lock")
 def test_the_locks_of_metrics() -> None:
     """We take such a lock and release it once, which would not free an RLock."""
     counter = Counter("a", "", ["label"], registry=None)
@@ -121,7 +111,6 @@ def test_the_locks_of_metrics() -> None:
         assert type(lock) is type(threading.Lock())
 
 
-@covers("syncobj.monotonicTime", "syncobj.PIPE_NOTIFIER_ENABLED", "socket.inet_ntop", "_socket", "_RAFT_STATE")
 def test_the_globals_of_pysyncobj() -> None:
     program = """
 import _socket, os, socket
@@ -139,7 +128,6 @@ assert raft._SyncObj__raftState == syncobj._RAFT_STATE.FOLLOWER
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@covers("_pytest.config._prepareconfig", "_pytest.main.pytest_cmdline_main")
 def test_the_stack_shows_pytest(tmp_path: Path) -> None:
     code = """
 import sys, traceback

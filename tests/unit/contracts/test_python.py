@@ -25,7 +25,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from tests.unit.contracts import covers, spy
+from tests.unit.contracts import spy
 
 
 def run(program: str, directory: Path) -> list[str]:
@@ -33,7 +33,6 @@ def run(program: str, directory: Path) -> list[str]:
     return subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, check=False).stdout.split()
 
 
-@covers("sys.getrefcount")
 def test_an_attribute_as_an_argument_counts_once() -> None:
     entry = SimpleNamespace(connection=object())
     alone = sys.getrefcount(entry.connection)
@@ -42,7 +41,6 @@ def test_an_attribute_as_an_argument_counts_once() -> None:
     assert (alone, with_variable) == (2, 3)
 
 
-@covers("RLock._is_owned", "threading._active_limbo_lock")
 def test_a_lock_knows_its_thread() -> None:
     lock: Any = threading.RLock()
     assert not lock._is_owned()
@@ -52,7 +50,6 @@ def test_a_lock_knows_its_thread() -> None:
     assert type(vars(threading)["_active_limbo_lock"]) is type(lock)
 
 
-@covers("sys._getframe", "importlib._find_and_load")
 def test_the_stack_shows_an_import(tmp_path: Path) -> None:
     code = "import sys, traceback\nprint(*(frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe())))"
     (tmp_path / "shop.py").write_text(code)
@@ -60,7 +57,6 @@ def test_the_stack_shows_an_import(tmp_path: Path) -> None:
     assert "_find_and_load" not in run(code, tmp_path)
 
 
-@covers("sys.addaudithook")
 def test_audit_events_have_the_path_and_the_flags(tmp_path: Path) -> None:
     program = """
 import os, sys
@@ -75,7 +71,6 @@ open("file", "w")
     assert list(tmp_path.iterdir()) == []
 
 
-@covers("threading.excepthook", "sys.setswitchinterval", "mallopt")
 def test_the_settings_of_a_process(tmp_path: Path) -> None:
     program = """
 import ctypes, sys, threading
@@ -89,7 +84,6 @@ thread.join()
     assert run(program, tmp_path) == ["0.001", "1", "IndexError"]
 
 
-@covers("sys.excepthook")
 def test_the_hook_gets_the_error_that_ends_a_program(tmp_path: Path) -> None:
     program = """
 import os, sys
@@ -102,14 +96,12 @@ sys.excepthook = hook
     assert run(program, tmp_path) == ["IndexError"]
 
 
-@covers("os.stat")
 def test_checks_for_a_file_call_stat(tmp_path: Path) -> None:
     with patch.object(os, "stat", side_effect=FileNotFoundError):
         found = [os.path.exists(tmp_path), os.path.isdir(tmp_path)]
     assert found == [False, False]
 
 
-@covers("os.environ.__getitem__")
 def test_each_read_of_a_variable_passes_one_method() -> None:
     with spy(type(os.environ), "__getitem__") as read:
         os.getenv("A")
@@ -118,7 +110,6 @@ def test_each_read_of_a_variable_passes_one_method() -> None:
     assert {"A", "B", "NO SUCH NAME"} <= {call.args[1] for call in read.call_args_list}
 
 
-@covers("sys.settrace")
 def test_a_trace_function_runs_before_each_line_of_a_module() -> None:
     program = """
 import sys
@@ -131,7 +122,6 @@ exec("DEBUG = True\\nassert not DEBUG", {})
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@covers("DictConfigurator.configure_handler", "FileHandler.__init__")
 def test_log_handlers_pass_both_methods(tmp_path: Path) -> None:
     program = """
 import logging.config
@@ -147,7 +137,6 @@ print(type(logging.root.handlers[0]).__name__)
     assert os.listdir(tmp_path) == ["own"]
 
 
-@covers("ArgumentParser._actions", "parser.error")
 def test_a_parser_lists_its_options_and_calls_error() -> None:
     parser = ArgumentParser(add_help=False)
     action = parser.add_argument("--token")
@@ -157,9 +146,6 @@ def test_a_parser_lists_its_options_and_calls_error() -> None:
     error.assert_called_once()
 
 
-@covers("HTTPConnection._create_connection", "HTTPConnection.response_class", "HTTPResponse.begin")
-@covers("HTTPResponse._read_status", "HTTPResponse.fp", "HTTPResponse.length", "HTTPResponse.chunked")
-@covers("HTTPResponse.chunk_left", "HTTPResponse.will_close")
 @pytest.mark.parametrize(
     ("body", "length", "chunked", "will_close"),
     [(b"abNEXT", 2, False, False), (b"2\r\nab\r\n0\r\n\r\nNEXT", None, True, False), (b"ab", None, False, True)],
@@ -181,7 +167,6 @@ def test_four_attributes_decide_where_a_body_ends(body: bytes, length: Any, chun
     assert peer.close.called == will_close
 
 
-@covers("StreamReader.feed_data")
 async def test_all_data_of_a_stream_passes_feed_data() -> None:
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=ours)
@@ -193,9 +178,6 @@ async def test_all_data_of_a_stream_passes_feed_data() -> None:
     feed.assert_called_once_with(b"a")
 
 
-@covers("builtins.open", "io.open", "os.open", "os.access", "os.chmod", "os.listdir", "os.lstat", "os.mkdir")
-@covers("os.remove", "os.rename", "os.replace", "os.rmdir", "os.scandir", "os.unlink", "os.utime", "os.path.lexists")
-@covers("shutil.rmtree", "sqlite3.connect", "sqlite3.dbapi2.connect", "tempfile.NamedTemporaryFile")
 def test_the_parameters_of_file_functions() -> None:
     """The replacements accept their paths under these names. tests/unit/deploy/isolation uses them."""
     functions: dict[str, list[Any]] = {
@@ -219,14 +201,12 @@ def test_the_parameters_of_file_functions() -> None:
     assert sqlite3.connect is sqlite3.dbapi2.connect
 
 
-@covers("tempfile.tempdir")
 def test_the_temporary_directory_is_chosen_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", None)
     assert tempfile.gettempdir() == str(tmp_path)
 
 
-@covers("sys._current_frames")
 def test_the_frame_of_a_waiting_thread_is_in_the_module_threading() -> None:
     done = threading.Event()
     waiter = threading.Thread(target=lambda: done.wait())
@@ -245,6 +225,5 @@ def test_the_frame_of_a_waiting_thread_is_in_the_module_threading() -> None:
         joiner.join()
 
 
-@covers("Thread._target")
 def test_a_thread_keeps_its_function() -> None:
     assert vars(threading.Thread(target=print))["_target"] is print

@@ -17,8 +17,6 @@ from gunicorn.config import Config
 from gunicorn.workers import base, gthread
 from uvicorn_worker import UvicornWorker
 
-from tests.unit.contracts import covers
-
 REQUEST = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 
 
@@ -56,8 +54,6 @@ def connection(worker: Any, listener: socket.socket, client: socket.socket) -> I
         yield gthread.TConn(worker.cfg, accepted, address, listener.getsockname())
 
 
-@covers("ThreadWorker.tpool", "ThreadWorker.enqueue_req", "ThreadWorker.accept", "ThreadWorker.nr_conns")
-@covers("ThreadWorker.worker_connections", "Worker.notify", "Worker.alive", "Worker.ppid", "Worker.sockets")
 def test_the_loop_closes_the_connection_of_a_failed_job(worker: Any, client: socket.socket) -> None:
     def accept(*args: Any) -> None:
         assert [args[-1]] == worker.sockets
@@ -83,8 +79,6 @@ def test_the_loop_closes_the_connection_of_a_failed_job(worker: Any, client: soc
     assert (worker.nr_conns, worker.alive, worker.notify.called) == (0, False, True)
 
 
-@covers("ThreadWorker.handle", "ThreadWorker.handle_request", "request.headers", "gunicorn.socket")
-@covers("TConn.sock", "TConn.cfg", "TConn.parser", "parser.unreader.buf", "Worker.load_wsgi")
 @pytest.mark.parametrize("stays_open", [False, True])
 def test_handle_answers_one_request(worker: Any, connection: Any, client: socket.socket, stays_open: bool) -> None:
     def handle_request(request: Any, connection: Any) -> Any:
@@ -106,14 +100,12 @@ def test_handle_answers_one_request(worker: Any, connection: Any, client: socket
     assert connection.parser.unreader.buf.getvalue() == b"GET /next"
 
 
-@covers("TConn.data_ready")
 def test_data_ready_skips_the_wait(connection: Any) -> None:
     assert not connection.wait_for_data(0)
     connection.data_ready = True
     assert connection.wait_for_data(0)
 
 
-@covers("uvicorn.Server.shutdown", "Server.servers", "Worker.wsgi")
 async def test_uvicorn_listens_until_its_shutdown(listener: socket.socket) -> None:
     seen = []
 

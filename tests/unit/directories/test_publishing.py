@@ -12,7 +12,6 @@ from django.test import RequestFactory
 from django.views import static
 
 from litefs_django.directories import publishing
-from tests.unit.contracts import covers
 
 INNER = ["d/a", "inner", "absolute", "directory/a", "out_and_in"]
 
@@ -72,7 +71,6 @@ def test_links_inside_and_to_static_files_work(media: Path) -> None:
         assert served(media, name) == opened(media, name) == content
 
 
-@covers("static.Path", "FileSystemStorage._open")
 def test_no_other_link_is_published(media: Path) -> None:
     for name in ("outer", "secret", "relative", "chain", "up/secret", "other_shared", "look_alike", "hidden"):
         for root, path in ((media, name), (media.parent, f"media/{name}")):

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.contracts import covers
-
 SITE = """
 import sys, threading, time
 
@@ -128,7 +126,6 @@ time.sleep(0.2)
 """
 
 
-@covers("threading._SHUTTING_DOWN", "threading.Thread.start")
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "output"), [("litefs_local", ""), ("runserver", "has queried\n")])
 def test_a_tool_keeps_a_scheduler_from_the_real_database(name: str, output: str) -> None:

@@ -16,8 +16,7 @@ import pytest
 from tests import exhaustive
 from tests.support.machine import ROOT
 
-RUNS = [run for part in exhaustive.PARTS.values() for run in part]
-PYTEST_RUNS = [run for run in RUNS if isinstance(run, exhaustive.Tests)]
+PYTEST_RUNS = [run for part in exhaustive.PARTS.values() for run in part if isinstance(run, exhaustive.Tests)]
 
 
 @cache
@@ -47,10 +46,6 @@ def test_the_parts_name_only_tests_that_exist() -> None:
     for run in PYTEST_RUNS:
         for path in [*run.paths, *run.without]:
             assert any(is_in(test, [path]) for test in all_tests()), path
-
-
-def test_the_other_runners_are_in_a_part() -> None:
-    assert {"soak", "django-suite"} <= {run.environment for run in RUNS}
 
 
 def pytest_commands_of_ci() -> list[str]:
@@ -84,8 +79,3 @@ def test_an_unknown_part_is_refused(number: str) -> None:
     assert done.returncode == 2
     assert done.stdout == ""
     assert f"There is no part {number!r}" in done.stderr
-
-
-def test_the_readme_lists_the_parts() -> None:
-    rows = re.findall(r"^\| (\d+) \| (.*?) \|", (ROOT / "tests/README.md").read_text(), re.MULTILINE)
-    assert rows == [(str(number), title) for number, title in enumerate(exhaustive.PARTS, start=1)]

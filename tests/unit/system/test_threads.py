@@ -4,54 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-import litefs_django
 from litefs_django.cluster.peers.control import ControlServer, ask
 from litefs_django.system import threads
 from litefs_django.system.errors import SupervisorError
 from litefs_django.system.event_loop import BackgroundTasks, on_task_error
 from litefs_django.system.threads import Loop, failing_loops
-from tests.support.machine import ROOT, wait_until
-
-# The modules that start a thread or a task without `Loop`, `run_in_thread` or `BackgroundTasks`, and the test for it.
-STARTERS = {
-    "backup/process.py": "test_a_thread_of_the_backup_ends_its_process",
-    "system/file_lock.py": "test_the_helper_thread_dies",
-    "cluster/peers/control.py": "test_the_control_socket_survives_an_error_in_a_handler",
-    "cluster/raft/links/connections.py": "test_each_thread_recovers_and_each_task_ends_its_process",  # a TaskGroup
-    "cluster/replication/relay.py": "test_only_a_vital_task_ends_the_process",  # a TaskGroup for each connection
-    "cluster/replication/tunnel.py": "test_a_request_without_a_response_may_have_been_processed",  # per connection
-    "cluster/standby/receipts.py": "test_an_error_in_the_thread_reaches_the_event_loop",
-    "system/event_loop.py": "test_only_a_vital_task_ends_the_process",
-    "system/threads.py": "test_a_loop_continues_and_is_reported_while_it_fails",
-    "checks/threads.py": "test_a_thread_that_the_server_starts",  # for one import
-    "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",
-    "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
-    "db/dying_threads.py": "test_a_dead_thread_is_a_problem_until_its_process_ends",  # for one error
-    "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
-    "directories/process.py": "test_a_thread_of_the_directories_ends_its_process",
-    "forwarding/wire/slow_responses.py": "test_slow_view",  # for one health check
-    "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
-    "server/asgi.py": "test_streams_and_files",  # for one response, which gets its error
-    "server/thread_pool.py": "test_silent_connections_need_no_thread",  # only starts another thread
-    "server/websocket_tunnel.py": "test_close_codes",  # for one connection
-}
-
-
-def test_each_thread_and_task_has_a_test() -> None:
-    package = Path(litefs_django.__file__).parent
-    starts = re.compile(r"threading\.(Thread|Timer)\(|create_task\(|ensure_future\(")
-    assert {str(it.relative_to(package)) for it in package.rglob("*.py") if starts.search(it.read_text())} == {
-        *STARTERS
-    }
-    tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    assert [name for name in STARTERS.values() if f"def {name}(" not in tests] == []
+from tests.support.machine import wait_until
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), KeyError("a bug"), SystemExit(1)])

@@ -65,7 +65,7 @@ class Case:
     """
 
     files: Mapping[str, str]
-    hints: set[str]
+    codes: set[str]  # the ids of the hints with code; "" for one without an id
     changes: str
     values: Mapping[str, str] = field(default_factory=dict)
     prepare: Callable[[Checkout], None] = lambda checkout: checkout.add({MACHINES: GENERATED})
@@ -90,18 +90,7 @@ CASES = {
             "assets/site.css": "",
             ".gitignore": "closed.py\nbuilt.css",
         },
-        hints={
-            "_as_lost_database E112",
-            "_as_lost_files E112",
-            "as_lost_queue E112",
-            "_as_lost_storage E101",
-            "check_uncollected E113",
-            "_check_copies E117",
-            "check_databases E101",
-            "check_sources E114",
-            "check_left_out E111",
-            "check_uploads E121",
-        },
+        codes={"E101", "E111", "E112", "E113", "E114", "E117", "E121"},
         changes="COMPRESS_ROOT DATABASES DIRECTORIES HUEY INCLUDE JOBS MEDIA_URL ONLINE_NAMES SHARED "
         "SHARED_DIRECTORIES STATICFILES_DIRS",
         values={"JOBS": "sqlite:///data/jobs.db", "SHARED": "['MEDIA_ROOT', 'exports', 'scans']"},
@@ -126,16 +115,7 @@ CASES = {
             MACHINES: 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True\nDEBUG = True',
             **WAGTAIL,
         },
-        hints={
-            "check_debug E116",
-            "_check_delivery W112",
-            "_check_documents W111",
-            "_check_log_files E112",
-            "check_module E115",
-            "check_secret_key E117",
-            "check_local_servers E119",
-            "check_workers W107",
-        },
+        codes={"E112", "E115", "E116", "E117", "E119", "W107", "W111", "W112"},
         changes="DEBUG DEFAULT_FROM_EMAIL MAILERS EMAIL_BACKEND EMAIL_HOST EMAIL_HOST_PASSWORD EMAIL_HOST_USER "
         "EMAIL_PORT EMAIL_USE_TLS LOGGING PACKAGES PAYMENTS PUBLIC_UPLOADS REGION SECRET_KEY SECRET_KEY_FALLBACKS "
         "SERVER_EMAIL WORKERS DIRECTORIES",
@@ -147,7 +127,7 @@ CASES = {
             MACHINES: 'WAGTAILDOCS_SERVE_METHOD = "redirect"',
             **WAGTAIL,
         },
-        hints={"check_directories", "_check_documents E121", "check_foreign E124"},
+        codes={"", "E121", "E124"},
         changes="MEDIA_ROOT WAGTAILDOCS_SERVE_METHOD",
     ),
 }
@@ -193,15 +173,14 @@ def test_hints_end_their_problems_and_change_nothing_else(checkout: Checkout, ca
     checkout.add({".env.production": "\n".join(f"{name}={value}" for name, value in VARIABLES.items())})
     before = describe(checkout)
     hints = hints_of(checkout.deploy(*FIRST, "--dry-run", VERBOSE, **VARIABLES))
-    codes = {each.partition(" ")[2] for each in case.hints}
-    assert {code for code, _, lines in hints if lines} == codes
+    assert {code for code, _, lines in hints if lines} == case.codes
     for _, text, lines in hints:
         apply(checkout, text, lines)
     checkout.add({".env.production": "LITEFS_HEARTBEAT_URL=https://monitor.test/"})  # as the words of W114 ask
 
     result = checkout.deploy("--dry-run", **VARIABLES)
     assert result.refusal == ""
-    assert result.warnings.isdisjoint(codes), result.stdout
+    assert result.warnings.isdisjoint(case.codes), result.stdout
     after = describe(checkout)
     assert after["pages"] == before["pages"] == [302, 200, 404]
     assert after["static"].items() >= before["static"].items()

@@ -17,7 +17,6 @@ from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
 from litefs_django.cluster import raft
-from tests.unit.contracts import covers
 
 RAFT = Path(raft.__file__).parent
 
@@ -83,9 +82,6 @@ def objects() -> Iterator[dict[type, Any]]:
     sync_obj.destroy()
 
 
-@covers("_SyncObj__*", "SyncObj._applyCommand", "SyncObj._getLeader", "SyncObj._isLeader", "SyncObj._onTick")
-@covers("SyncObj._poller", "Transport._onMessageReceived", "Transport._onNodeConnected")
-@covers("Transport._onNodeDisconnected")
 @pytest.mark.parametrize(
     ("owner", "name"),
     [(owner, name) for owner, names in EXPECTED.items() for name in names],
