@@ -1,4 +1,4 @@
-"""Rolling out a release to three running nodes, with the steps of docs/howto/by_hand.md."""
+"""Rolling out a release to three running nodes, with the steps of docs/howto/operate_by_hand.md."""
 
 from __future__ import annotations
 
