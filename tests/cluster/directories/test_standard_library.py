@@ -46,7 +46,6 @@ OURS = BOTH | {
     "ROOT_URLCONF": "litefs_django.files.deployed_urls",
     "SITE_URLCONF": VIEWS,
     "LITEFS_DEPLOY": {"DOMAINS": ["127.0.0.1"]},
-    "LITEFS_SHARES_MEDIA_ROOT": True,
 }
 PLAIN = BOTH | {
     "PAGES": "visits",
@@ -86,25 +85,23 @@ class Server(Endpoint):
         return set(self.fetch("GET", "/changes/").json["changes"])
 
 
-def visit(server: Server, nodes: Cluster) -> list[str]:
-    """Write, upload and download. Return the URLs of the uploads."""
+def visit(server: Server, nodes: Cluster, alias: str) -> str:
+    """Write, upload and download. Return the URL of the upload."""
     assert server.fetch("GET", "/write/").status == 200
     assert server.fetch("POST", "/write/", b"").status == 200
     form = encode_multipart(BOUNDARY, {"file": ContentFile(b"text", "a.txt")})
-    urls = []
-    for alias in BACKENDS:
-        saved = server.fetch("POST", f"/upload/{alias}/", form, [("Content-Type", MULTIPART_CONTENT)]).json
-        nodes.wait_equal()
-        nodes.wait_equal("litefs_directories.sqlite3")
-        assert server.fetch("GET", f"/download/{alias}/{saved['name']}").body == b"text"
-        urls.append(saved["url"])
-    return urls
+    saved = server.fetch("POST", f"/upload/{alias}/", form, [("Content-Type", MULTIPART_CONTENT)]).json
+    nodes.wait_equal()
+    nodes.wait_equal("litefs_directories.sqlite3")
+    assert server.fetch("GET", f"/download/{alias}/{saved['name']}").body == b"text"
+    return saved["url"]
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("alias", BACKENDS)
 @pytest.mark.parametrize(("worker", "plain_server"), [("wsgi", "gunicorn"), ("asgi", "uvicorn")])
 def test_a_server_changes_only_what_plain_django_does(
-    nodes: Cluster, worker: str, plain_server: str, tmp_path: Path
+    nodes: Cluster, worker: str, plain_server: str, alias: str, tmp_path: Path
 ) -> None:
     primary, replica, plain = map(Server, ("primary", "replica", "plain"), free_ports(3))
     with closing(sqlite3.connect(nodes.primary.database())) as source:
@@ -114,18 +111,21 @@ def test_a_server_changes_only_what_plain_django_does(
     with ExitStack() as stack:
         for server, node in ((primary, nodes.primary), (replica, nodes.replica)):
             litefs: dict[str, Any] = node.litefs | {"NODES": members, "METRICS": {}}
-            django = node.django | OURS
+            # DatabaseStorage refuses to save on a deployed site with a shared MEDIA_ROOT.
+            django = node.django | OURS | {"LITEFS_SHARES_MEDIA_ROOT": alias == "default"}
             stack.enter_context(server.running(worker, node, litefs, django))
         django = PLAIN | {"DATABASE": database, "MEDIA_ROOT": str(tmp_path / "media")}
         stack.enter_context(plain.running(plain_server, nodes.primary, {}, django))
         nodes.wait_for(lambda: primary.answers() and replica.answers() and plain.answers(), "the servers answer")
 
-        visit(plain, nodes)
+        visit(plain, nodes, alias)
         expected = plain.changes() | OF_TYPING_EXTENSIONS
         assert not [name for name in expected if "hook" in name]
         for server in (replica, primary):
-            shared_url = visit(server, nodes)[0]
-            for url in (shared_url, "/litefs/liveness", "/litefs/readiness", "/litefs/metrics"):
+            upload_url = visit(server, nodes, alias)
+            if alias == "default":
+                assert server.fetch("GET", upload_url).status == 200
+            for url in ("/litefs/liveness", "/litefs/readiness", "/litefs/metrics"):
                 assert server.fetch("GET", url).status == 200
         assert replica.changes() - expected == set()
         assert primary.changes() - expected == set()

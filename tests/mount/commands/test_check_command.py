@@ -92,7 +92,11 @@ def test_invalid_settings_are_the_only_findings(node: Node) -> None:
 
 
 @pytest.mark.exhaustive
-def test_without_litefs(node: Node) -> None:
+def test_without_litefs(node: Node, tmp_path: Path) -> None:
     code, found = check(node, ENABLED=False)
+    assert code == 1  # this machine is a node
+    assert 'LITEFS["ENABLED"] is False' in errors_in(found)[0]
+
+    code, found = check(node, ENABLED=False, MOUNT_PATH=str(tmp_path / "none"), DATA_PATH=str(tmp_path / "no_data"))
     assert code == 0
     assert [finding["level"] for finding in found] == ["warning"]
