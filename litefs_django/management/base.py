@@ -1,23 +1,18 @@
-"""The base class of the litefs_* commands, and their errors and questions."""
+"""The base class of the litefs_* commands, and their questions."""
 
 from __future__ import annotations
 
 import gc
-import sqlite3
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import DatabaseError
 
+from litefs_django.data.output import Output
 from litefs_django.data.progress import InterruptibleProgress
-from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.system.errors import LiteFSError, SettingsError
-from litefs_django.system.formatting import as_sentence
 
 
 class LiteFSCommand(BaseCommand):
@@ -44,14 +39,15 @@ class LiteFSCommand(BaseCommand):
                 raise
             raise CommandError(str(error)) from error
 
+    @property
+    def output(self) -> Output:
+        return Output(self.stdout, self.stderr, self.verbosity)
+
     def log(self, line: str) -> None:
-        """Write a line at once, also into a pipe, unless the verbosity is 0."""
-        if self.verbosity > 0:
-            self.stdout.write(line)
-            self.stdout.flush()
+        self.output.log(line)
 
     def progress(self) -> InterruptibleProgress:
-        return InterruptibleProgress(self.stdout, self.verbosity)
+        return self.output.progress()
 
 
 def find_manage_py(command: str) -> Path:
@@ -60,19 +56,6 @@ def find_manage_py(command: str) -> Path:
     if not path.is_file():
         raise CommandError(f"{command} needs the project's manage.py. Run it in that file's directory.")
     return path
-
-
-@contextmanager
-def command_errors(unchanged: str) -> Iterator[None]:
-    """Turn errors into CommandError. Their messages end with `unchanged`, a sentence about what was not changed."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        raise CommandError(f"Interrupted. {unchanged}", returncode=130) from None
-    except CommitOutcomeUnknown as error:
-        raise CommandError(str(error)) from error  # `unchanged` may be false
-    except (OSError, LiteFSError, DatabaseError, sqlite3.Error) as error:
-        raise CommandError(f"{as_sentence(error)} {unchanged}") from error
 
 
 def add_noinput_argument(parser: CommandParser, help: str) -> None:

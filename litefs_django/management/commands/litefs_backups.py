@@ -17,6 +17,7 @@ from litefs_django.conf.required import require_supervised_settings
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.conf.validators import database_name_problem
 from litefs_django.data.moments import format_moment
+from litefs_django.data.output import command_errors
 from litefs_django.data.restoring import offering_moments
 from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.litefs.mount import LiteFSMount
@@ -24,7 +25,7 @@ from litefs_django.litefs.page_checksums import EMPTY
 from litefs_django.litefs.positions import Position
 from litefs_django.litefs.transaction_files import last_positions
 from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url
-from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.system.formatting import format_size
 from litefs_django.system.waiting import wait_for
 

@@ -20,12 +20,13 @@ from litefs_django.conf.directories import visited_paths
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.data import copying
 from litefs_django.data.copying import CopyError, Snapshot, begin_snapshot
+from litefs_django.data.output import command_errors
 from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.litefs.positions import Position
 from litefs_django.litefs.transaction_files import LtxFiles, apply_transactions
 from litefs_django.litefs.wal import leave_wal_mode
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm
 from litefs_django.system.atomic_file import AtomicFile
 from litefs_django.system.formatting import format_size
 from litefs_django.system.paths import exists

@@ -24,7 +24,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils._os import safe_join
 from django.utils.module_loading import import_string
 
-from litefs_django.management.base import command_errors
+from litefs_django.data.output import command_errors
 from litefs_django.management.windows import refuse_windows
 
 

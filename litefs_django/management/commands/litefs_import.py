@@ -15,6 +15,7 @@ from django.db import DatabaseError
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django.data import copying, replacing
 from litefs_django.data.copying import CopyError, Snapshot, begin_snapshot
+from litefs_django.data.output import command_errors
 from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.data.wal_buffer import WalBuffer
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -25,7 +26,7 @@ from litefs_django.db.used_ids.carrying import carry_over
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.litefs.positions import Position
 from litefs_django.litefs.sqlite_header import SQLITE_MAGIC
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm
 from litefs_django.system.errors import LiteFSError
 from litefs_django.system.formatting import format_size
 from litefs_django.system.paths import exists

@@ -21,10 +21,11 @@ from litefs_django.cluster.peers.peers import peers_from_settings
 from litefs_django.conf import site_conf
 from litefs_django.conf.own_litefs import ONLY_THIS_NODE, is_own_litefs, mount_of
 from litefs_django.conf.settings import ClusterConfig
+from litefs_django.data.output import command_errors
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.confirmed_reads import Evidence, describe_doubt
 from litefs_django.ipc.supervised import is_supervised
-from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.windows import refuse_litefs_on_windows
 from litefs_django.migrating import progress
 from litefs_django.migrating.missing import SYNC_TIMEOUT, LocalDatabase, compare_node, describe_missing

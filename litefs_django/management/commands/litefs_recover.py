@@ -28,6 +28,7 @@ from litefs_django.conf.required import require_settings
 from litefs_django.conf.settings import DIRECTORIES_DATABASE, LiteFSSettings
 from litefs_django.data import copying
 from litefs_django.data.moments import format_moment, parse_moment
+from litefs_django.data.output import command_errors
 from litefs_django.data.restoring import local_page_count, offering_moments
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.confirmed_reads import Evidence, describe_doubt
@@ -36,7 +37,7 @@ from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.ipc.supervised import is_supervised
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.management.backup_options import database_names, find_url
-from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.system.atomic_file import AtomicFile, write_atomically
 from litefs_django.system.errors import MountError
 from litefs_django.system.paths import exists

@@ -14,9 +14,10 @@ from litefs_django.backup.opening import open_store
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.data.copying import find_side_file
 from litefs_django.data.moments import parse_moment
+from litefs_django.data.output import command_errors
 from litefs_django.data.restoring import describe_restored, offering_moments
 from litefs_django.management.backup_options import add_url_argument, find_file, find_url
-from litefs_django.management.base import LiteFSCommand, command_errors
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.system.atomic_file import AtomicFile
 
 

@@ -15,6 +15,7 @@ import litefs_django.management.unix_only  # noqa: F401
 from litefs_django.cluster.peers.peers import local_litefs_url
 from litefs_django.data import copying, replacing
 from litefs_django.data.copying import CopyError
+from litefs_django.data.output import command_errors
 from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.data.wal_buffer import WalBuffer
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -25,7 +26,7 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.ipc.readers_file import LONG_READ
 from litefs_django.litefs import free_pages
 from litefs_django.litefs.api import LiteFSClient
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm
 from litefs_django.system.errors import LiteFSApiError
 from litefs_django.system.formatting import format_size
 
