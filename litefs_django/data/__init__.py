@@ -1,1 +1,1 @@
-"""Copies and replaces whole databases: import, export, restore, shrink, and the move from another database."""
+"""Copies and replaces whole databases: import, export, restore, recover, shrink, and move to SQLite."""

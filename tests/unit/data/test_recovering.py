@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import signal
+from io import StringIO
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from django.core.management.base import OutputWrapper
 from django.db import OperationalError
 
-from litefs_django.management.commands import litefs_recover
+from litefs_django.data import recovering
+from litefs_django.data.output import Output
 from tests.support.plain import make_file
 
 
@@ -25,15 +28,12 @@ def test_a_signal_at_the_end_of_a_download(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.setattr("litefs_django.backup.restore.restore", download)
     monkeypatch.setattr(f"litefs_django.{step}", interrupted)
-    monkeypatch.setattr(litefs_recover, "_has_tables", lambda database: True)
+    monkeypatch.setattr(recovering, "_has_tables", lambda database: True)
     (tmp_path / "db.sqlite3").mkdir()
-    command = litefs_recover.Command()
-    command.verbosity = 0
-    command._settings = Mock(data_path=tmp_path)
-    command._url = tmp_path.as_uri()
-    command._moment = None
+    output = Output(OutputWrapper(StringIO()), OutputWrapper(StringIO()), verbosity=0)
+    recovery = recovering._Recovery(Mock(data_path=tmp_path), tmp_path.as_uri(), None, {}, output)
     with pytest.raises(KeyboardInterrupt):
-        command._restore(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+        recovery._restore(Mock(database_file=Mock(path=Path("db.sqlite3"))))
 
 
 def test_a_wait_for_the_database_names_its_reason(
@@ -41,6 +41,6 @@ def test_a_wait_for_the_database_names_its_reason(
 ) -> None:
     down = OperationalError("LiteFS is down.")
     monkeypatch.setattr("litefs_django.data.copying.database_size", Mock(side_effect=[down, down, 4096]))
-    monkeypatch.setattr(litefs_recover, "_PAUSE", 0)
-    assert litefs_recover._has_tables(Mock(database_file=Mock(path=Path("db.sqlite3"))))
+    monkeypatch.setattr(recovering, "_PAUSE", 0)
+    assert recovering._has_tables(Mock(database_file=Mock(path=Path("db.sqlite3"))))
     assert caplog.messages == ["Waiting until db.sqlite3 can be read: LiteFS is down."]
