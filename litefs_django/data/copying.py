@@ -85,6 +85,11 @@ def find_database(name: str) -> DatabaseWrapper:
     return cast(DatabaseWrapper, connections[alias])
 
 
+def describe(database: DatabaseWrapper) -> str:
+    """Return the name of a database for a message, like "database 'default' (db.sqlite3)"."""
+    return f"database {database.alias!r} ({database.database_file.path.name})"
+
+
 @contextmanager
 def open_reader(database: DatabaseWrapper) -> Iterator[DatabaseWrapper]:
     """Open a second connection. Do this before commits are blocked: receivers of connection_created may write."""

@@ -89,8 +89,8 @@ def test_the_roles_change_during_a_migration(cluster: Cluster, tmp_path: Path) -
 # An import that waits for input when it has copied the old content.
 IMPORT = """
 from django.core.management import call_command
-from litefs_django.management.commands import litefs_import
-litefs_import._keep = lambda *args, keep=litefs_import._keep: (keep(*args), input("kept"))[0]
+from litefs_django.data import importing
+importing._keep = lambda *args, keep=importing._keep: (keep(*args), input("kept"))[0]
 call_command("litefs_import", "default", {file!r}, interactive=False)
 """
 

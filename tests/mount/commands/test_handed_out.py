@@ -25,7 +25,7 @@ from django.db.migrations.state import ProjectState
 from litefs_django.db.used_ids.schema_changes import remember_dropped
 from litefs_django.db.used_ids.upload_names import marker
 from litefs_django.files.storage import DatabaseStorage
-from litefs_django.management.commands import litefs_import
+from litefs_django.data import importing
 
 storage = DatabaseStorage()
 
@@ -182,12 +182,12 @@ assert "litefs_used_names" not in connection.introspection.table_names()
 """
 
 LATE_WRITE = """
-def write_and_replace(*arguments, replace=litefs_import._replace):
+def write_and_replace(*arguments, replace=importing._replace):
     sql("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, name)")
     sql("INSERT INTO t VALUES (7, 'late')")
     return replace(*arguments)
 
-litefs_import._replace = write_and_replace
+importing._replace = write_and_replace
 go_to("plain")
 """
 

@@ -32,13 +32,13 @@ LARGE = 20_000_000
 INTERRUPTED = """
 import signal
 from django.core.management import CommandError, call_command
-from litefs_django.management.commands import litefs_import as command
+from litefs_django.data import importing
 
-def interrupted(*arguments, original=command.{function}):
+def interrupted(*arguments, original=importing.{function}):
     signal.raise_signal(signal.SIGTERM)
     return original(*arguments)
 
-command.{function} = interrupted
+importing.{function} = interrupted
 try:
     call_command("litefs_import", "default", "{file}", interactive=False)
 except CommandError as error:
@@ -430,9 +430,9 @@ import os, signal
 from contextlib import suppress
 from django.core.management import CommandError, call_command
 from django.db import connection
-from litefs_django.management.commands import litefs_import
+from litefs_django.data import importing
 connection.settings_dict["OPTIONS"]["timeout"] = 0.1
-keep = litefs_import._keep
+keep = importing._keep
 def keep_and_kill_litefs(*args):
     kept = keep(*args)
     os.kill({pid}, signal.SIGKILL)
@@ -440,7 +440,7 @@ def keep_and_kill_litefs(*args):
         while True:
             os.listdir({mount!r})
     return kept
-litefs_import._keep = keep_and_kill_litefs
+importing._keep = keep_and_kill_litefs
 try:
     call_command("litefs_import", "default", {file!r}, interactive=False)
 except CommandError as error:
@@ -462,14 +462,14 @@ def test_litefs_dies_before_the_first_write(filled: Cluster, plain: Path) -> Non
 LITEFS_ENDS = """
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
-from litefs_django.management.commands import litefs_import
-begin = litefs_import.begin_snapshot
+from litefs_django.data import importing
+begin = importing.begin_snapshot
 def begin_snapshot(reader):
-    litefs_import.begin_snapshot = ends
+    importing.begin_snapshot = ends
     return begin(reader)
 def ends(reader):
     raise OperationalError("LiteFS ended.")
-litefs_import.begin_snapshot = begin_snapshot
+importing.begin_snapshot = begin_snapshot
 try:
     call_command("litefs_import", "default", {file!r}, interactive=False)
 except CommandError as error:

@@ -17,11 +17,11 @@ from django.test import override_settings
 
 from litefs_django.data import copying
 from litefs_django.data.copying import CopyError, count_rows, find_database
+from litefs_django.data.importing import _copy_file
 from litefs_django.data.output import command_errors
 from litefs_django.data.progress import InterruptibleProgress
 from litefs_django.data.replacing import check_room
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management.commands.litefs_import import _copy_file
 from litefs_django.system.formatting import format_size
 from tests.unit.data.test_progress import Terminal
 
