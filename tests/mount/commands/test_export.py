@@ -17,8 +17,8 @@ import pytest
 from django.core.management.base import OutputWrapper
 
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
+from litefs_django.data.exporting import copy_live
 from litefs_django.data.progress import InterruptibleProgress
-from litefs_django.management.commands.litefs_export import copy_live
 from litefs_django.system.atomic_file import AtomicFile
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, fail, succeed
@@ -389,15 +389,15 @@ def test_a_replica_without_its_primary_keeps_no_copy(filled: Cluster, out: Path)
 
 WRITE_DURING_THE_COPY = """
 import contextlib, sqlite3
-from litefs_django.management.commands import litefs_export
+from litefs_django.data import exporting
 
-def copy_and_write(*arguments, copy_pages=litefs_export._copy_pages):
+def copy_and_write(*arguments, copy_pages=exporting._copy_pages):
     begin = copy_pages(*arguments)
     with contextlib.closing(sqlite3.connect({primary!r}, isolation_level=None)) as primary:
         primary.execute("INSERT INTO t (name) VALUES ('late')")
     return begin
 
-litefs_export._copy_pages = copy_and_write
+exporting._copy_pages = copy_and_write
 """
 
 
