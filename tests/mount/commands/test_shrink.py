@@ -26,7 +26,7 @@ SIZE = 19_520_000  # makes a file of 20.0 MB
 DYING = """
 import os, signal
 from django.core.management import call_command
-from litefs_django.management.commands import litefs_shrink as command
+from litefs_django.data import shrinking
 
 def die(*arguments):
     os.kill({victim}, signal.SIGKILL)
@@ -39,7 +39,7 @@ OTHER_PROGRAM = """
 import subprocess, sys
 from django.core.management import CommandError, call_command
 from django.db import connection
-from litefs_django.management.commands.litefs_shrink import free_pages
+from litefs_django.data.shrinking import free_pages
 
 def append(*arguments, original=free_pages.append):
     code = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
@@ -57,7 +57,7 @@ FAILED_UNLOCK = """
 import os
 from django.core.management import call_command
 from django.db import connection
-from litefs_django.management.commands.litefs_shrink import LiteFSApiError, LiteFSClient
+from litefs_django.data.shrinking import LiteFSApiError, LiteFSClient
 
 def print_size():
     print(os.stat(f"{connection.database_file.path}-shm").st_size)
@@ -132,12 +132,12 @@ def test_the_index_has_its_size_before_and_after_a_failed_unlock(hollow: Cluster
 @pytest.mark.parametrize(
     ("step", "kills_litefs"),
     [
-        ("command._empty_wal", False),
-        ("command.LiteFSClient.unlock_database", True),
-        ("command.LiteFSClient.apply_transaction", True),
-        exhaustive("command.LiteFSClient.apply_transaction", False),
-        exhaustive("command.WalBuffer.close", False),
-        exhaustive("command._empty_wal", True),
+        ("shrinking._empty_wal", False),
+        ("shrinking.LiteFSClient.unlock_database", True),
+        ("shrinking.LiteFSClient.apply_transaction", True),
+        exhaustive("shrinking.LiteFSClient.apply_transaction", False),
+        exhaustive("shrinking.WalBuffer.close", False),
+        exhaustive("shrinking._empty_wal", True),
     ],
 )
 def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, kills_litefs: bool) -> None:
