@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser
@@ -10,30 +9,19 @@ from django.core.management.base import CommandError, CommandParser
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django.backup import status_file
 from litefs_django.backup.errors import DamagedBackup, LateFile, NotInBackup
-from litefs_django.backup.node_record import NodeRecord, Permit
 from litefs_django.backup.opening import open_store
-from litefs_django.conf import site_conf
-from litefs_django.conf.required import require_supervised_settings
-from litefs_django.conf.settings import LiteFSSettings
-from litefs_django.conf.validators import database_name_problem
+from litefs_django.data.backups import all_files, local_positions, take_over_backups
 from litefs_django.data.moments import format_moment
 from litefs_django.data.output import command_errors
 from litefs_django.data.restoring import offering_moments
-from litefs_django.db.used_ids import MAY_BE_REUSED
-from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.litefs.page_checksums import EMPTY
-from litefs_django.litefs.positions import Position
-from litefs_django.litefs.transaction_files import last_positions
 from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.system.formatting import format_size
-from litefs_django.system.waiting import wait_for
 
 if TYPE_CHECKING:
     from litefs_django.backup.overview import RestorableRange
     from litefs_django.backup.store import BackupStore
-
-_TAKEOVER_TIMEOUT = 120.0  # seconds
 
 
 class Command(LiteFSCommand):
@@ -59,10 +47,10 @@ class Command(LiteFSCommand):
         base = find_url(url)
         with command_errors("Nothing was changed."):
             if take_over:
-                files = [find_file(name)] if name else [*database_names().values(), *_local_positions()]
-                self._take_over(base, list(dict.fromkeys(files)))
+                files = [find_file(name)] if name else [*database_names().values(), *local_positions()]
+                take_over_backups(base, list(dict.fromkeys(files)), self.log)
                 return
-            files = [find_file(name)] if name else _all_files(base, is_own=url is None)
+            files = [find_file(name)] if name else all_files(base, database_names().values(), is_own=url is None)
         problems = set()
         for file in files:
             with command_errors("Nothing was changed."):
@@ -126,71 +114,6 @@ class Command(LiteFSCommand):
                 self.stdout.write(
                     f"{indent}nothing after {format_moment(span.last)}: later transactions are incomplete"
                 )
-
-    def _take_over(self, url: str, files: list[str]) -> None:
-        settings = require_supervised_settings()
-        if os.geteuid() != settings.data_path.stat().st_uid:
-            raise CommandError(
-                f"--take-over writes into {settings.data_path}. Run it as the user that runs litefs_run."
-            )
-        if not files:
-            return
-        if not LiteFSMount(settings.mount_path).is_primary(files[0]):
-            raise CommandError(f"{settings.cluster.this_name!r} is not the primary. Run --take-over on the primary.")
-        open_store(url, files[0])  # fails if the disk is not mounted
-        with command_errors("Some backups may have been taken over. See litefs_status."):
-            self._grant_and_wait(settings, url, files)
-
-    def _grant_and_wait(self, settings: LiteFSSettings, url: str, files: list[str]) -> None:
-        """Give the backup process a permit for each database, and wait until it has used them."""
-        from litefs_django.backup.cluster_memory import place_of
-        from litefs_django.backup.records import read_mark
-        from litefs_django.backup.store import BackupStore, database_url
-
-        granted: dict[str, NodeRecord] = {}
-        try:
-            for file in reversed(files):  # the backup process begins the others after the first one
-                store = BackupStore(database_url(url, file))
-                record = NodeRecord(settings.data_path, file, store.url)
-                former = read_mark(store)
-                if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
-                    self.log(f"{file}: this node already writes {store.url}.")
-                else:
-                    granted[file] = record
-                    record.grant(Permit(former.token if former else "", is_forced=True))
-            for file, record in reversed(granted.items()):
-                where = database_url(url, file)
-                if not _wait_until_used(record):
-                    reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
-                    raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
-                self.log(f"{file}: this node now writes {where}. litefs_status shows when the backup is complete.")
-                self.log(f"The site continues without any writes that only the backup has. {MAY_BE_REUSED}")
-        finally:
-            for record in granted.values():
-                record.revoke()
-
-
-def _wait_until_used(record: NodeRecord) -> bool:
-    """Return True once the backup process has removed the permit, or False after a timeout."""
-    return wait_for(lambda: record.permit() is None, _TAKEOVER_TIMEOUT)
-
-
-def _local_positions() -> dict[str, Position]:
-    """Return the positions of this node's databases that a backup can store; none on another computer."""
-    try:
-        found = last_positions(site_conf.read().data_path) if site_conf.is_enabled() else {}
-    except PermissionError:  # another user runs litefs_run
-        return {}
-    return {name: found[name] for name in sorted(found) if not database_name_problem(name)}
-
-
-def _all_files(url: str, *, is_own: bool) -> list[str]:
-    """Return the databases that the backup has, or should have. `is_own` is True if this node writes to `url`."""
-    from litefs_django.backup.discovery import find_added
-
-    configured = database_names().values()
-    local = [name for name, position in _local_positions().items() if not position.is_deletion] if is_own else []
-    return [*configured, *sorted({*find_added(url, configured), *local}.difference(configured))]
 
 
 def _format_span(first: float, last: float) -> str:

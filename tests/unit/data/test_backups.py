@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 
+from litefs_django.data import backups
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.management.commands import litefs_backups
 
@@ -21,8 +22,8 @@ def test_an_error_after_the_first_permit(
     (tmp_path / "db.sqlite3").mkdir()
     wait = Mock(side_effect=error)
     monkeypatch.setattr(litefs_backups, "find_url", lambda url: tmp_path.as_uri())
-    monkeypatch.setattr(litefs_backups, "require_supervised_settings", lambda: settings)
-    monkeypatch.setattr(litefs_backups, "_wait_until_used", wait)
+    monkeypatch.setattr(backups, "require_supervised_settings", lambda: settings)
+    monkeypatch.setattr(backups, "_wait_until_used", wait)
     monkeypatch.setattr(LiteFSMount, "is_primary", lambda mount, file: True)
     with pytest.raises(CommandError, match=r"Some backups may have been taken over\. See litefs_status\.$"):
         call_command("litefs_backups", "db.sqlite3", "--take-over")
