@@ -169,9 +169,9 @@ class _Recovery:
         """Return once the database has tables that no failover can lose."""
         self._log_if_waiting(database)
         while True:
-            evidence = Evidence(database.database_file)  # it covers the reads that follow
+            confirmation = Evidence(database.database_file)  # it covers the reads that follow
             if _has_tables(database):
-                if not evidence.find_doubt():
+                if not confirmation.find_doubt():
                     return
                 self._wait_until_saved(database)  # a failover may remove the tables, so look again afterwards
             elif _wait_until_primary(database, unless=partial(_has_tables, database)):

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
 from typing import NamedTuple, cast
 
 from django.db import OperationalError, connections
 from django.db.migrations.executor import MigrationExecutor
 
-from litefs_django.cluster.peers.peers import Peers
+from litefs_django.cluster.peers.peers import Peers, peers_from_settings
 from litefs_django.conf import site_conf
+from litefs_django.conf.settings import ClusterConfig
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.confirmed_reads import Evidence, describe_doubt
 from litefs_django.health.deploy_commands import with_command
 from litefs_django.health.status.results import Finding
 from litefs_django.migrating.progress import describe_partly_unapplied
-from litefs_django.system.errors import MountError
+from litefs_django.system.errors import LiteFSApiError, MountError
 from litefs_django.system.threads import call_for_each
 
 _TIMEOUT = 5.0  # seconds for reading a database
@@ -63,6 +65,34 @@ def describe_missing(database: DatabaseWrapper) -> str:
         return " ".join(find_missing_migrations(database) or ())
     except (OperationalError, MountError) as error:
         return str(error)
+
+
+def check_nodes(
+    aliases: Sequence[str], cluster: ClusterConfig, warn: Callable[[str], None]
+) -> tuple[list[str], list[str]]:
+    """Return what each node lacks, and the names of those that do not answer. `warn` gets their errors."""
+    databases = [cast(DatabaseWrapper, connections[alias]) for alias in aliases]
+    problems: list[str] = []
+    local = []
+    for database in databases:
+        confirmation = Evidence(database.database_file)
+        if reason := describe_missing(database):
+            problems.append(f"{cluster.this_name}: {reason}")
+        elif doubt := confirmation.find_doubt():
+            problems.append(f"{cluster.this_name}: {describe_doubt(database.alias, doubt)}")
+        file = database.database_file
+        with suppress(MountError):  # without its own position, this node cannot compare the others
+            position = file.mount.position(file.path.name)
+            local.append(LocalDatabase(file.path.name, position.txid if position else 0, bool(reason)))
+    unreachable = []
+    peers = peers_from_settings(site_conf.get_settings())
+    for node in cluster.others:
+        try:
+            problems += compare_node(node.name, peers, local)
+        except LiteFSApiError as error:
+            unreachable.append(node.name)
+            warn(f"{node.name} was not checked: {error}")
+    return problems, unreachable
 
 
 def compare_node(node: str, peers: Peers, local: Sequence[LocalDatabase]) -> list[str]:

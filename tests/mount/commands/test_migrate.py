@@ -61,8 +61,8 @@ def test_a_replica_gives_up_after_the_timeout(bare_cluster: Cluster) -> None:
 HOURS = """
 import sys, time, types
 from django.core.management import call_command
-from litefs_django.management.commands import litefs_migrate
-litefs_migrate.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * 1000, sleep=time.sleep)
+from litefs_django.migrating import migrator
+migrator.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * 1000, sleep=time.sleep)
 call_command("litefs_migrate", stdout=sys.stdout)
 """
 
