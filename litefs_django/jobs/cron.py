@@ -1,4 +1,4 @@
-"""Decides which node starts a cron job. Cron starts `litefs_on_primary` on each node, and each of them waits here.
+"""Runs a cron job on one node. Cron starts `litefs_on_primary` on each node, and each of them waits here.
 
 The primary claims the run (jobs/cron_claims.py), and starts it. A replica waits until it sees that claim, because the
 primary may have died, and the replica may become the next one.
@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
+from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
@@ -23,18 +26,116 @@ from litefs_django.cluster.peers.peers import peers_from_settings
 from litefs_django.conf import site_conf
 from litefs_django.conf.own_litefs import is_own_litefs
 from litefs_django.conf.required import require_settings
+from litefs_django.db.confirmed_reads import confirmed_reads
 from litefs_django.health.status.results import NodeStatus
 from litefs_django.jobs.cron_claims import MAX_WAIT, JobRun
 from litefs_django.jobs.cron_timer import Timer
-from litefs_django.litefs.mount import NAMESPACE_HINT
+from litefs_django.litefs.mount import NAMESPACE_HINT, LiteFSMount
 from litefs_django.system.errors import SupervisorError
 from litefs_django.system.formatting import as_sentence
 
 # Seconds.
 _INTERVAL = 0.2
-_PATIENCE = 50.0  # for a working primary to claim the run; less than a minute, when cron may start the next
+_CLAIM_TIMEOUT = 50.0  # for a working primary to claim the run; less than a minute, when cron may start the next
 _MAX_SILENCE = 10.0  # of a working primary; LiteFS sends a heartbeat each second
 _ANSWER_TIMEOUT = 4.0
+_INFO_TIMEOUT = 1.0  # for this node's own LiteFS
+
+
+def run_on_primary(
+    command: list[str],
+    timer: Timer | None,
+    *,
+    is_own_process: bool,
+    log: Callable[[str], None],
+    report: Callable[[str], None],
+) -> None:
+    """Run a management command if this node is responsible. Raise CommandError if it may have run on no node.
+
+    `is_own_process` is True if this process was started for the job. `log` gets the outcome if another node has claimed
+    the run, and `report` gets each reason for waiting.
+    """
+    name, *arguments = command
+    with ExitStack() as running:
+        if _may_become_primary():
+            start = JobStart(command, timer.due if timer else _start_time(is_own_process), partial(_counted, name))
+            try:
+                must_run = start.wait(running, report, timer)
+            except CommandError:
+                if timer:
+                    timer.record_miss()
+                raise
+            if start.claimant:
+                log(f"{name} was not started again: {start.claimant!r} has just started it as the primary.")
+        else:
+            must_run = _is_primary(name)
+        if must_run:
+            if timer:
+                timer.record_start()
+            with confirmed_reads(site_conf.databases()):
+                _run(name, arguments)
+
+
+def _may_become_primary() -> bool:
+    if not site_conf.is_enabled():
+        return False
+    settings = site_conf.get_settings()
+    cluster = settings.cluster
+    if is_own_litefs(settings):
+        # Only the site's litefs.yml has this fact. A LiteFS that does not answer may be restarting.
+        info = peers_from_settings(settings).find_info(cluster.this_name, _INFO_TIMEOUT)
+        return info is None or info.candidate
+    return not cluster.this_node.is_witness and cluster.primary in (None, cluster.this_name)
+
+
+def _start_time(is_own_process: bool) -> float:
+    """Return the Unix time at which cron has started this command. Loading the site can take long."""
+    if not is_own_process:
+        return time.time()
+    # `starttime` is the 20th field after the program's name, which is in parentheses (proc(5)).
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age
+
+
+def _counted(name: str) -> AbstractContextManager[bool]:
+    """Return the context in which a planned change of the primary waits for the job."""
+    from litefs_django.ipc.unfinished_requests import Kind  # needs Linux
+    from litefs_django.ipc.unfinished_tasks import counted_as
+
+    if name == "litefs_promote":  # it would wait for itself
+        return nullcontext(True)
+    return counted_as(Kind.JOB, site_conf.get_settings().run_path)
+
+
+def _is_primary(command: str) -> bool:
+    """Return True if this node is the primary or LiteFS is disabled. Raise CommandError if no primary is known."""
+    status = node.status()
+    if status is None:
+        return all(_is_mount_primary(command, path) for path in site_conf.unguarded_files().values())
+    if status.error:
+        raise CommandError(f"{command} did not run on node {status.name!r}: {status.error}")
+    if status.role == "replica" and node.primary() is None:
+        raise CommandError(f"{command} did not run on node {status.name!r}: no primary is known.")
+    return status.role == "primary"
+
+
+def _is_mount_primary(command: str, database: Path) -> bool:
+    """Ask the LiteFS of a site that has only added the app. Raise MountError if it does not respond."""
+    mount = LiteFSMount(database.parent)
+    is_primary = mount.is_primary(database.name)
+    if not is_primary and mount.primary_name() is None:
+        raise CommandError(f"{command} did not run: no primary is known.")
+    return is_primary
+
+
+def _run(name: str, arguments: list[str]) -> None:
+    """Return if the command succeeds, also by sys.exit()."""
+    try:
+        execute_from_command_line([sys.argv[0], name, *arguments])
+    except SystemExit as end:
+        if end.code not in (None, 0):
+            raise
 
 
 class _State(Enum):
@@ -142,11 +243,11 @@ class JobStart:
         if self._last_start.is_replaced():
             return True
         now = time.monotonic()
-        if self._primary is not None and now > self._primary_since + _PATIENCE:
+        if self._primary is not None and now > self._primary_since + _CLAIM_TIMEOUT:
             if _starts_jobs(self._primary):
                 return True
             self._wait_without_primary("the primary is changing.")
-        return now > self._began + (MAX_WAIT if self._last_start.is_recorded else _PATIENCE)
+        return now > self._began + (MAX_WAIT if self._last_start.is_recorded else _CLAIM_TIMEOUT)
 
     def _look(self, running: ExitStack, timer: Timer | None) -> _State:
         if timer:
