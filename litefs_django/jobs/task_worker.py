@@ -1,27 +1,45 @@
-"""The loop of litefs_worker. Importing this module needs django-tasks-db."""
+"""The loop of litefs_worker, and its handling of interrupted tasks. Importing this module needs django-tasks-db."""
 
 from __future__ import annotations
 
 import logging
 import random
 import time
+from itertools import pairwise
 from typing import Any
 
-from django.db import OperationalError, close_old_connections
+from django.db import OperationalError, close_old_connections, router
+from django_tasks_db.compat import task_finished
 from django_tasks_db.models import DBTaskResult
 from django_tasks_db.utils import exclusive_transaction, is_locked_database_exception
 
-from litefs_django.worker_crashes import running_task
+from litefs_django.worker_crashes import MAX_CRASHES, TaskInterrupted, WorkerCrashed, report_interruption, running_task
 
-logger = logging.getLogger("django_tasks_db")
+logger = logging.getLogger("litefs_django.tasks")
+worker_logger = logging.getLogger("django_tasks_db")
+
+_MAX_ID_LENGTH = 64  # of a worker, in django-tasks-db
 
 
-def in_queues(results: Any, backend: str, queues: list[str], excluded: list[str]) -> Any:
-    """Return those of the results that belong to this backend and these queues."""
-    results = results.filter(backend_name=backend)
-    if "*" not in queues:
-        results = results.filter(queue_name__in=queues)
-    return results.exclude(queue_name__in=excluded)
+def settle_interrupted(backend: str, queues: list[str], excluded: list[str], run_id: str, *, repeats: bool) -> None:
+    """Mark the tasks that an earlier worker has left running as failed. With `repeats`, queue them again instead.
+
+    A task that has killed its worker MAX_CRASHES times always fails.
+    """
+    for result in list(_in_queues(DBTaskResult.objects.running(), backend, queues, excluded)):
+        task = f"{result.task_path} ({result.id})"
+        if not repeats:
+            _fail(result, TaskInterrupted(task))
+        elif _has_crashed_too_often(result.worker_ids, run_id):
+            _fail(result, WorkerCrashed(task))
+        else:
+            result.status = "READY"
+            result.save(update_fields=["status"])
+
+
+def with_run_id(worker_id: str, run_id: str) -> str:
+    """Return the id that a worker stores in its tasks. Two consecutive ids with the same run id mean a crash."""
+    return f"{worker_id[: _MAX_ID_LENGTH - len(run_id) - 1]}@{run_id}"
 
 
 def run(worker: Any) -> None:
@@ -29,7 +47,7 @@ def run(worker: Any) -> None:
 
     That method exits on a signal between the claim and the start of a task, which would then count as interrupted.
     """
-    logger.info("Starting worker worker_id=%s queues=%s", worker.worker_id, ",".join(worker.queue_names))
+    worker_logger.info("Starting worker worker_id=%s queues=%s", worker.worker_id, ",".join(worker.queue_names))
     if worker.startup_delay and worker.interval:
         time.sleep(random.random())
     count = 0
@@ -41,14 +59,43 @@ def run(worker: Any) -> None:
         if has_run:
             count += 1
         elif worker.batch and not _ready(worker).exists():
-            logger.info("No more tasks to run for worker_id=%s - exiting gracefully.", worker.worker_id)
+            worker_logger.info("No more tasks to run for worker_id=%s - exiting gracefully.", worker.worker_id)
             return
         elif worker.running:
             time.sleep(worker.interval)
 
 
+def _has_crashed_too_often(worker_ids: list[str], run_id: str) -> bool:
+    """Return True if an interrupted task has just killed its worker, and has reached the limit with that."""
+    run_ids = [worker_id.rpartition("@")[2] for worker_id in worker_ids if "@" in worker_id]
+    crashes = [earlier == later for earlier, later in pairwise([*run_ids, run_id])]
+    return sum(crashes) >= MAX_CRASHES and crashes[-1]
+
+
+def _fail(result: Any, error: Exception) -> None:
+    # A replica fails before the report. A worker that dies after it leaves the task to the next one.
+    with exclusive_transaction(router.db_for_write(type(result), instance=result)):
+        result.set_failed(error)
+        report_interruption(str(result.id), result.task_path)
+    logger.error("%s", error)
+    try:
+        task_finished.send(sender=type(result.task.get_backend()), task_result=result.task_result)
+    except Exception:
+        logger.exception("Cannot send task_finished for the task %s", result.id)
+
+
+def _in_queues(results: Any, backend: str, queues: list[str], excluded: list[str]) -> Any:
+    """Return those of the results that belong to this backend and these queues."""
+    results = results.filter(backend_name=backend)
+    if "*" not in queues:
+        results = results.filter(queue_name__in=queues)
+    return results.exclude(queue_name__in=excluded)
+
+
 def _ready(worker: Any) -> Any:
-    return in_queues(DBTaskResult.objects.ready(), worker.backend_name, worker.queue_names, worker.excluded_queue_names)
+    return _in_queues(
+        DBTaskResult.objects.ready(), worker.backend_name, worker.queue_names, worker.excluded_queue_names
+    )
 
 
 def _run_next(worker: Any) -> bool:
