@@ -12,7 +12,7 @@ from django.core import checks as django_checks
 from pytest_django import Settings
 
 from litefs_django.checks import configuration
-from litefs_django.management.commands.litefs_check import SUBJECTS
+from litefs_django.management.findings import SUBJECTS
 from tests.support.machine import ROOT
 from tests.support.markdown import section
 from tests.unit.checks.registered import run_check
