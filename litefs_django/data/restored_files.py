@@ -1,4 +1,7 @@
-"""Copies single files and directories from the backup into the shared directories. It replaces nothing."""
+"""Copies files out of an earlier state of the shared directories: back into them, or into a new directory.
+
+It replaces nothing.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import quote
 
 from django.core.management import call_command
 from django.core.management.base import CommandError
@@ -20,6 +24,7 @@ from django.template.defaultfilters import filesizeformat
 
 from litefs_django.conf import site_conf
 from litefs_django.conf.directories import free_space, real_shared_path
+from litefs_django.data.output import command_errors
 from litefs_django.db.used_ids.upload_names import marker, version_mark
 from litefs_django.directories import copying, database
 from litefs_django.directories.changes import NO_FILE
@@ -70,6 +75,22 @@ def restore(paths: Sequence[str], at: str, report: Callable[[str], None]) -> Res
         copy = directory / database.NAME
         call_command("litefs_restore", database.NAME, at=at, output=copy, verbosity=0)
         return put_back(copy, places)
+
+
+def unpack(file: Path, directory: Path, report: Callable[[str], None]) -> None:
+    """Write the shared directories in a copy of their database into a new directory. Raise CommandError."""
+    if not file.is_file():
+        raise CommandError(f"{file} is not a file. Create it with litefs_export or litefs_restore.")
+    if os.path.lexists(directory):
+        raise CommandError(f"{directory} already exists. Name a new directory.")
+    with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
+        names = copying.directory_names(file)
+        if not names:
+            raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
+        for name in names:
+            target = directory / quote(name, safe="")
+            count = copying.write_out(Store(name), target)
+            report(f"Wrote {count} files into {target}.")
 
 
 @contextmanager

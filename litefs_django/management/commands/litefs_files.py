@@ -1,7 +1,7 @@
 """`manage.py litefs_files ACTION`: import, export, restore or clean up uploads.
 
 This module reads the arguments. The actions on a site's own uploads need the models of the optional app, so they are in
-files/actions.py. `export --from` and `restore` work without that app.
+files/actions.py. `export --from` and `restore` work without that app, and are in data/restored_files.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 from django.apps import apps
 from django.conf import settings
@@ -24,7 +23,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils._os import safe_join
 from django.utils.module_loading import import_string
 
-from litefs_django.data.output import command_errors
+from litefs_django.data.output import Output, command_errors
 from litefs_django.management.windows import refuse_windows
 
 
@@ -97,11 +96,7 @@ class Command(BaseCommand):
     def _restore(self, paths: list[str], at: str, verbosity: int) -> None:
         from litefs_django.data import restored_files  # needs Linux
 
-        def report(line: str) -> None:
-            if verbosity > 0:
-                self.stdout.write(line)
-                self.stdout.flush()
-
+        report = Output(self.stdout, self.stderr, verbosity).log
         with command_errors("Run the command again to continue."):
             result = restored_files.restore(paths, at, report)
         for path, reason in result.failures.items():
@@ -111,23 +106,13 @@ class Command(BaseCommand):
             raise CommandError(f"{len(result.failures)} files were not restored. Nothing was overwritten.")
 
     def _unpack(self, file: Path, directory: Path, verbosity: int) -> None:
-        """Write the shared directories in a copy of their database into a new directory."""
-        from litefs_django.directories import copying, database  # needs Linux
-        from litefs_django.directories.store import Store
+        from litefs_django.data import restored_files  # needs Linux
 
-        if not file.is_file():
-            raise CommandError(f"{file} is not a file. Create it with litefs_export or litefs_restore.")
-        if os.path.lexists(directory):
-            raise CommandError(f"{directory} already exists. Name a new directory.")
-        with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
-            names = copying.directory_names(file)
-            if not names:
-                raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
-            for name in names:
-                target = directory / quote(name, safe="")
-                count = copying.write_out(Store(name), target)
-                if verbosity > 0:
-                    self.stdout.write(f"Wrote {count} files into {target}.")
+        def report(line: str) -> None:
+            if verbosity > 0:
+                self.stdout.write(line)
+
+        restored_files.unpack(file, directory, report)
 
 
 @contextmanager
