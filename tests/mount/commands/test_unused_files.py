@@ -14,7 +14,7 @@ from tests.support.node import Node
 TENANTS = """
 from django.core.management import CommandError, call_command
 from django.db import connections, models
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.files.models import MediaFile
 
 class Invoice(models.Model):
@@ -45,7 +45,8 @@ in_tenant("a.sqlite3", "CREATE TABLE {} (pdf)", "INSERT INTO {} VALUES ('a.pdf')
 in_tenant("b", "CREATE TABLE {} (old)", "INSERT INTO {} VALUES ('b.pdf')")
 in_tenant("other.db", "CREATE TABLE other (x)")
 in_tenant("deleted.db", "CREATE TABLE other (x)")
-(conf.read().mount_path / "deleted.db" if conf.is_enabled() else conf.plain_file_path("deleted.db")).unlink()
+name = "deleted.db"
+(site_conf.read().mount_path / name if site_conf.is_enabled() else site_conf.plain_file_path(name)).unlink()
 
 try:
     delete_unused()
