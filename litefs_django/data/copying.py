@@ -1,7 +1,7 @@
 """Copying and checking whole databases, for litefs_export and litefs_import.
 
-Both use SQLite's backup API, except exports from a replica (`copy_live`). LiteFS's HTTP API is unsafe (measured on
-v0.5.14):
+Both use SQLite's backup API, except exports from a replica (`exporting.copy_live`). LiteFS's HTTP API is unsafe
+(measured on v0.5.14):
 
 - GET /export does not return the position, and writes an error into the body of a response with status 200. Like SQLite
   it blocks replication to this node while it reads: 0.5 s for 200 MB either way.
@@ -83,6 +83,11 @@ def find_database(name: str) -> DatabaseWrapper:
         return cast(DatabaseWrapper, connections[alias])  # of an earlier call
     connections[alias] = ConnectionHandler({DEFAULT_DB_ALIAS: {}, alias: {**like, "NAME": file}})[alias]
     return cast(DatabaseWrapper, connections[alias])
+
+
+def describe(database: DatabaseWrapper) -> str:
+    """Return the name of a database for a message, like "database 'default' (db.sqlite3)"."""
+    return f"database {database.alias!r} ({database.database_file.path.name})"
 
 
 @contextmanager
