@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from litefs_django.alerts import times
-from litefs_django.alerts.ledger import VERSION, Entry, Ledger
+from litefs_django.alerts.ledger import VERSION, Ledger, LedgerEntry
 from litefs_django.alerts.message import Message, compose
 from litefs_django.alerts.view import View
 from litefs_django.health.rules import Rule
@@ -22,7 +22,7 @@ class _Channel:
     """The state of sending to one recipient."""
 
     is_busy: bool = False  # from the start of an attempt until `finish`
-    news: dict[str, Entry] = field(default_factory=dict)  # of the last attempt
+    news: dict[str, LedgerEntry] = field(default_factory=dict)  # of the last attempt
     tried_at: float = float("-inf")
     waiting_since: float | None = None  # while there is work, but it is not this node's turn yet
     failures: int = 0  # in a row
@@ -125,7 +125,7 @@ class Dispatcher:
         if name in self._channels:
             self._channels[name].failures = 0
 
-    def _has_work(self, name: str, news: dict[str, Entry], now: float) -> bool:
+    def _has_work(self, name: str, news: dict[str, LedgerEntry], now: float) -> bool:
         """Return True if a channel has news that are due, or must be tried again."""
         channel = self._channels[name]
         delay = self._change_delay(name, now)

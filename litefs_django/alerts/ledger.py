@@ -23,7 +23,7 @@ _READ_TIMEOUT = 1.0  # seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class LedgerEntry:
     """The latest news about a problem, or a change of the primary. Times are of this node's monotonic clock."""
 
     kind: Literal["open", "ended", "change"]
@@ -41,13 +41,13 @@ class Entry:
         return self.serial, self.kind
 
 
-class Ledger(dict[str, Entry]):
+class Ledger(dict[str, LedgerEntry]):
     """Entries by the key of their problem, or the id of their change."""
 
-    def of_kind(self, kind: str) -> dict[str, Entry]:
+    def of_kind(self, kind: str) -> dict[str, LedgerEntry]:
         return {key: entry for key, entry in self.items() if entry.kind == kind}
 
-    def merge(self, key: str, entry: Entry) -> None:
+    def merge(self, key: str, entry: LedgerEntry) -> None:
         """Keep the higher revision. Of equal ones, keep the later sighting, and the channels that both still lack."""
         own = self.get(key)
         if own is None or entry.revision > own.revision:
@@ -73,10 +73,10 @@ class Ledger(dict[str, Entry]):
         if content.get("version") != VERSION:
             return
         for key, raw in content["entries"].items():
-            self.merge(key, _shifted(from_json(Entry, raw), now))
+            self.merge(key, _shifted(from_json(LedgerEntry, raw), now))
 
 
-def _shifted(entry: Entry, seconds: float) -> Entry:
+def _shifted(entry: LedgerEntry, seconds: float) -> LedgerEntry:
     return replace(entry, made_at=entry.made_at + seconds, seen_at=entry.seen_at + seconds)
 
 

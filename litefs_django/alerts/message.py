@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from litefs_django.alerts.ledger import Entry
+from litefs_django.alerts.ledger import LedgerEntry
 from litefs_django.health.backup import formatted_duration
 from litefs_django.health.rules import Problem, Rule, join_by_cause
 
@@ -19,7 +19,7 @@ class Message(NamedTuple):
 
 
 def compose(
-    news: Collection[Entry], lasting: Sequence[Problem], sender: str, primary: str | None, now: float
+    news: Collection[LedgerEntry], lasting: Sequence[Problem], sender: str, primary: str | None, now: float
 ) -> Message:
     """Return a message with the news and all lasting problems. Some services cut it, so the worst comes first."""
     opened = [entry for entry in news if entry.kind == "open"]
@@ -58,7 +58,7 @@ def _describe_lasting(problems: Sequence[Problem]) -> Iterator[str]:
         yield f"Fix: {problem.hint}"
 
 
-def _describe_ended(entries: Collection[Entry]) -> Iterator[str]:
+def _describe_ended(entries: Collection[LedgerEntry]) -> Iterator[str]:
     observers = {(entry.problem.id, entry.problem.node): entry.observer for entry in entries}
     yield ""
     for problem in join_by_cause([entry.problem for entry in entries]):
@@ -71,7 +71,7 @@ def one_line(text: str) -> str:
     return "".join(character if character.isprintable() else " " for character in text[:_MAX_LINE])
 
 
-def _topic(entries: Collection[Entry], about_overload: str) -> str:
+def _topic(entries: Collection[LedgerEntry], about_overload: str) -> str:
     others = [entry.problem for entry in entries if entry.problem.rule is not Rule.OVERLOADED]
     parts = []
     if len(others) < len(entries):

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from litefs_django.alerts import times
-from litefs_django.alerts.ledger import VERSION, Entry, Ledger
+from litefs_django.alerts.ledger import VERSION, Ledger, LedgerEntry
 from litefs_django.alerts.view import View
 from litefs_django.health.rules import Problem
 from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
@@ -66,12 +66,12 @@ class Tracker:
                 entry = replace(self._new_entry(problem, now - change.age), kind="change")
                 self._ledger.setdefault(change.id, entry)
 
-    def _new_entry(self, problem: Problem, now: float) -> Entry:
-        return Entry(
+    def _new_entry(self, problem: Problem, now: float) -> LedgerEntry:
+        return LedgerEntry(
             kind="open", problem=problem, observer=self._name, pending=self._channels, made_at=now, seen_at=now
         )
 
-    def _renew(self, entry: Entry, now: float) -> Entry:
+    def _renew(self, entry: LedgerEntry, now: float) -> LedgerEntry:
         return replace(entry, serial=entry.serial + 1, pending=self._channels, made_at=now)
 
     def _count(self, view: View, now: float) -> None:

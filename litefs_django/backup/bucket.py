@@ -20,7 +20,7 @@ from obstore import exceptions
 from obstore.store import S3Store, from_url
 
 from litefs_django.backup.errors import BackupError, DamagedBackup, MissingFile, UnfinishedUpload
-from litefs_django.backup.storage import Entry
+from litefs_django.backup.storage import ListedFile
 from litefs_django.conf.validators import redacted
 
 if TYPE_CHECKING:
@@ -87,15 +87,17 @@ class Bucket:
             self._clients[key] = _connect(self._url, timeout=timeout, with_checksums=with_checksums)
         return self._clients[key]
 
-    def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
+    def files(self, directory: str, start: str = "", end: str = "~") -> list[ListedFile]:
         return self._repeating(partial(self._list, directory, f"{directory}/{start}", f"{directory}/{end}"))
 
-    def _list(self, directory: str, start: str, end: str) -> list[Entry]:
+    def _list(self, directory: str, start: str, end: str) -> list[ListedFile]:
         """List only from `start` to `end` if the service sorts its files. Otherwise, list and filter all."""
-        found: list[Entry] = []
+        found: list[ListedFile] = []
         offset = start if self._is_sorted and not start.endswith("/") else None
         for page in obstore.list(self._client(0), directory, offset=offset, chunk_size=_PAGE):
-            entries = [Entry(file["path"], file["size"], file["e_tag"] or str(file["last_modified"])) for file in page]
+            entries = [
+                ListedFile(file["path"], file["size"], file["e_tag"] or str(file["last_modified"])) for file in page
+            ]
             paths = [entry.path for entry in entries]
             if self._is_sorted is None and len(page) == _PAGE:
                 self._is_sorted = paths == sorted(paths)

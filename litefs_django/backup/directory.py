@@ -12,7 +12,7 @@ from pathlib import Path
 from secrets import token_hex
 
 from litefs_django.backup.errors import IS_MOUNTED, BackupError, DamagedBackup, MissingFile
-from litefs_django.backup.storage import Entry
+from litefs_django.backup.storage import ListedFile
 from litefs_django.system.atomic_file import sync
 
 _TEMPORARY = "tmp"
@@ -39,8 +39,8 @@ class Directory:
                     if file.stat().st_ctime < time.time() - _ABANDONED:
                         file.unlink()
 
-    def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
-        found: list[Entry] = []
+    def files(self, directory: str, start: str = "", end: str = "~") -> list[ListedFile]:
+        found: list[ListedFile] = []
         with suppress(MissingFile), self._errors(directory), os.scandir(self._path / directory) as scan:
             for entry in scan:
                 if not start < entry.name < end:
@@ -50,7 +50,7 @@ class Directory:
                     continue
                 with suppress(FileNotFoundError):  # deleted during the listing
                     status = entry.stat()
-                    found.append(Entry(f"{directory}/{entry.name}", status.st_size, str(status.st_ctime_ns)))
+                    found.append(ListedFile(f"{directory}/{entry.name}", status.st_size, str(status.st_ctime_ns)))
         return found
 
     def directories(self, directory: str) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 
-class Entry(NamedTuple):
+class ListedFile(NamedTuple):
     """A file. `version` changes when it is replaced."""
 
     path: str
@@ -17,7 +17,7 @@ class Entry(NamedTuple):
 class Storage(Protocol):
     """All methods raise BackupError, and are thread-safe."""
 
-    def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
+    def files(self, directory: str, start: str = "", end: str = "~") -> list[ListedFile]:
         """Return the files in a directory and below it whose paths there sort between `start` and `end`."""
 
     def directories(self, directory: str) -> list[str]:

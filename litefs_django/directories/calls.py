@@ -34,12 +34,12 @@ _KEEP_CALLS = 86400 * 10**9  # nanoseconds for which the id of a change is store
 _outage_noticed_at = -math.inf  # the time.monotonic() at which a change has last found no primary
 
 
-class Outcome(NamedTuple):
+class AppliedChange(NamedTuple):
     txid: int  # of a transaction at or after the change
     seconds_until_sweep: float | None
 
 
-def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") -> Outcome:
+def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") -> AppliedChange:
     """Call a method of `Changes`. Raise its OSError, EROFS if nothing was saved, or EIO if that is unknown."""
     global _outage_noticed_at
     call = f"{_as_id_prefix(time.time_ns())}-{secrets.token_hex(8)}"
@@ -70,17 +70,17 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
             return outcome
 
 
-def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
+def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
     if node.is_primary() or len(site_conf.get_settings().cluster.data_nodes) == 1:
         return _apply(call, directory, name, arguments, data)
     from litefs_django.forwarding import function_caller  # a primary never needs its memory
 
     encoded = base64.b64encode(data).decode()
     result = function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}, catches_up=False)
-    return Outcome(*result)
+    return AppliedChange(*result)
 
 
-def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> Outcome:
+def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> AppliedChange:
     """Run a replica's change. Replicas call this function by its dotted path."""
     return _apply(call, directory, name, arguments, base64.b64decode(encoded))
 
@@ -88,7 +88,7 @@ def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any],
 _REMOTE_NAME = function_calls.register(apply_change)
 
 
-def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
+def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
     """Run the change in one transaction, unless the database already has the id `call`."""
     with database.connected() as connection:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
@@ -105,7 +105,7 @@ def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data:
         if database.is_on_litefs():
             with suppress(MountError):  # LiteFS has stopped since, but the change is saved
                 txid = connection.database_file.last_txid()
-    return Outcome(txid, seconds_until_sweep)
+    return AppliedChange(txid, seconds_until_sweep)
 
 
 def _migrate(changes: Changes) -> None:

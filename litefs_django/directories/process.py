@@ -179,7 +179,7 @@ class _Sweeper:
         # The first sweep also creates the database, without which a node cannot start on its own.
         self._due: float | None = time.monotonic()
 
-    def schedule(self, outcome: calls.Outcome) -> None:
+    def schedule(self, outcome: calls.AppliedChange) -> None:
         if outcome.seconds_until_sweep is not None:
             self._sweep_in(outcome.seconds_until_sweep)
 

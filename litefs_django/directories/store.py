@@ -43,14 +43,14 @@ _next_writer = threading.Lock()  # a semaphore alone would go straight back to a
 class Store:
     """The shared directory with this name. `on_outcome` gets the result of each change."""
 
-    def __init__(self, name: str, on_outcome: Callable[[calls.Outcome], None] = lambda outcome: None) -> None:
+    def __init__(self, name: str, on_outcome: Callable[[calls.AppliedChange], None] = lambda outcome: None) -> None:
         self.name = name
         self._on_outcome = on_outcome
 
     def observed(self, on_change: Callable[[], None]) -> Store:
         """Return the same directory, which also calls this function after each transaction."""
 
-        def on_outcome(outcome: calls.Outcome) -> None:
+        def on_outcome(outcome: calls.AppliedChange) -> None:
             self._on_outcome(outcome)
             on_change()
 
@@ -183,7 +183,7 @@ class Store:
     def sweep(self) -> None:
         self._call("sweep", [])
 
-    def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = lambda: b"") -> calls.Outcome:
+    def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = lambda: b"") -> calls.AppliedChange:
         """Run a change when it is its turn. Only then read its data, so that waiting changes need no memory."""
         with _next_writer:
             _writers.acquire()
@@ -194,7 +194,7 @@ class Store:
         self._on_outcome(outcome)
         return outcome
 
-    def _announce(self, outcome: calls.Outcome, paths: Sequence[str]) -> None:
+    def _announce(self, outcome: calls.AppliedChange, paths: Sequence[str]) -> None:
         """Wait until this node shows a change, and let the middleware add it to the visitor's position cookie."""
         if not database.is_on_litefs():
             return

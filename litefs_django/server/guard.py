@@ -43,7 +43,7 @@ _REASONS = {
 }
 
 
-class Refusal(NamedTuple):
+class RefusalResponse(NamedTuple):
     status: int
     reason: str
     headers: list[tuple[str, str]]
@@ -60,7 +60,7 @@ class Guard:
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
         self.gate = Gate(threads, self.max_waiting, transfers, self._has_backlog)
-        self._refusals: dict[tuple[ErrorPage, str], Refusal] = {}
+        self._refusals: dict[tuple[ErrorPage, str], RefusalResponse] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
@@ -105,7 +105,7 @@ class Guard:
             return Upload(inf)
         return Upload(max(self._settings.max_upload_size, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))
 
-    def refuse(self, page: ErrorPage, accept: str) -> Refusal:
+    def refuse(self, page: ErrorPage, accept: str) -> RefusalResponse:
         """Count the refusal, and return its response. `accept` is the request's header."""
         self.count(page)
         variant = _variant(page, accept)
@@ -113,7 +113,7 @@ class Guard:
             self._refusals[variant] = _render(*variant)
         return self._refusals[variant]
 
-    def rendered(self, page: ErrorPage, accept: str) -> Refusal | None:
+    def rendered(self, page: ErrorPage, accept: str) -> RefusalResponse | None:
         """Return the response of an earlier refusal. Rendering may run the site's code, and fail."""
         return self._refusals.get(_variant(page, accept))
 
@@ -190,8 +190,8 @@ def _variant(page: ErrorPage, accept: str) -> tuple[ErrorPage, str]:
     return page, ""
 
 
-def _render(page: ErrorPage, accept: str) -> Refusal:
+def _render(page: ErrorPage, accept: str) -> RefusalResponse:
     response = page.response(_as_request(accept))
     headers = [(name, value) for name, value in response.items() if name != "Expires"]
     headers.append(("Content-Length", str(len(response.content))))
-    return Refusal(page.status, response.reason_phrase, headers, response.content)
+    return RefusalResponse(page.status, response.reason_phrase, headers, response.content)

@@ -17,7 +17,7 @@ from django.utils.http import http_date
 
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
-from litefs_django.server.guard import Guard, Refusal, record_wait
+from litefs_django.server.guard import Guard, RefusalResponse, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
@@ -179,7 +179,7 @@ class _Job:
         with suppress(Exception):  # a log handler of the site
             warn_rarely("Closing connections: %s. Raise the service's TasksMax.", error)
 
-    def refuse(self, head: Head, refusal: Refusal) -> None:
+    def refuse(self, head: Head, refusal: RefusalResponse) -> None:
         """Answer without gunicorn and without a thread, because a refusal must cost far less than a page."""
         lines = [f"HTTP/1.1 {refusal.status} {refusal.reason}", f"Date: {http_date()}", "Connection: close"]
         lines += [f"{name}: {value}" for name, value in refusal.headers]

@@ -54,7 +54,7 @@ _INCOMPLETE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class CandidacyRefusal:
     """The reason why this node could not become the primary when State.grants was `grants`.
 
     `has_old_data` is True if only nodes that are down may have the newest data.
@@ -88,7 +88,7 @@ class Candidacy:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self.inexact_start = 0  # the grant before which LiteFS may apply more than it has reported in `positions`
         self._tasks = BackgroundTasks()
-        self._refusal: Refusal | None = None
+        self._refusal: CandidacyRefusal | None = None
         self._announced_grants = NOT_ANNOUNCED  # State.grants at the last `_announce`
         # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
         self._election_grants: int | None = None
@@ -97,7 +97,7 @@ class Candidacy:
         self._changed = asyncio.Event()  # for `wait_for_change`
 
     @property
-    def refusal(self) -> Refusal | None:
+    def refusal(self) -> CandidacyRefusal | None:
         """The last refusal; None if there has been a primary since."""
         refusal = self._refusal
         state = self.member.state
@@ -416,7 +416,7 @@ class Candidacy:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
             await self.wait_for_change(ANSWER)
-        refusal = Refusal(reason, self.member.state.grants, has_old_data)
+        refusal = CandidacyRefusal(reason, self.member.state.grants, has_old_data)
         if refusal != self._refusal:
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)

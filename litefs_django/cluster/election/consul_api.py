@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from litefs_django.cluster.election.http_server import Request, Response
-from litefs_django.cluster.election.lease import LeaseService, Outcome
+from litefs_django.cluster.election.lease import LeaseOutcome, LeaseService
 from litefs_django.cluster.raft.admin_changes import accept_data_loss, add_or_remove
 from litefs_django.cluster.raft.lease_status import LeaseStatus
 from litefs_django.cluster.raft.rules.state import HeldLease
@@ -71,7 +71,7 @@ class ConsulApi:
                 return _as_json(result.as_json())
             case "PUT", "/litefs_django/successor":
                 self._name_successor(request.query["node"])
-                return _as_response(Outcome.DONE)
+                return _as_response(LeaseOutcome.DONE)
             case "PUT", "/litefs_django/left":
                 until = int(request.query["until"]) / 1e9
                 return _as_response(await self.lease.on_litefs_exit(until))
@@ -105,7 +105,7 @@ class ConsulApi:
             case "PUT", self._cluster_id_path if text:
                 is_written = await self.lease.write_cluster_id(text)
                 # LiteFS only checks the response's status, so a refusal must be a 500, too.
-                return _as_response(Outcome.DONE if is_written else Outcome.UNKNOWN)
+                return _as_response(LeaseOutcome.DONE if is_written else LeaseOutcome.UNKNOWN)
             case "PUT", "/v1/session/create":
                 return _as_json({"ID": str(uuid.uuid4())})
             case "PUT", path if path.startswith(_RENEW):
@@ -117,7 +117,7 @@ class ConsulApi:
     async def _read_lease(self) -> Response:
         """Name the holder only once LiteFS can follow it: after each failed attempt, it needs its lock again."""
         if not await self.lease.ensure_current():
-            return _as_response(Outcome.UNKNOWN)
+            return _as_response(LeaseOutcome.UNKNOWN)
         loop = asyncio.get_running_loop()
         until = loop.time() + ANSWER
         pause = _FIRST_PAUSE
@@ -139,10 +139,10 @@ class ConsulApi:
 
     async def _renew(self, session: str) -> Response:
         outcome = await self.lease.renew(session)
-        if outcome is Outcome.DONE:
+        if outcome is LeaseOutcome.DONE:
             ttl = f"{self.member.times.ttl:g}s"
             return _as_json([{"ID": session, "Name": "litefs", "TTL": ttl, "Behavior": "delete"}])
-        return Response(status=404) if outcome is Outcome.REFUSED else _as_response(outcome)
+        return Response(status=404) if outcome is LeaseOutcome.REFUSED else _as_response(outcome)
 
     async def _limit_attempts(self) -> None:
         """Limit later attempts to one per RETRY, because LiteFS logs them. An attempt first reads the cluster id."""
@@ -183,7 +183,7 @@ def _entry(key: str, value: str, session: str = "") -> Response:
     return _as_json([{"Key": key, "Value": encoded, "Flags": 0, "Session": session}])
 
 
-def _as_response(outcome: Outcome) -> Response:
-    if outcome is Outcome.UNKNOWN:
+def _as_response(outcome: LeaseOutcome) -> Response:
+    if outcome is LeaseOutcome.UNKNOWN:
         return Response(status=500, text="Unknown result: no majority of the nodes has answered.")
-    return Response(text="true" if outcome is Outcome.DONE else "false")
+    return Response(text="true" if outcome is LeaseOutcome.DONE else "false")

@@ -63,13 +63,13 @@ _SLOW_COMMIT = 0.05
 _RENEWAL_RETRY = 0.01
 
 
-class Outcome(Enum):
+class LeaseOutcome(Enum):
     DONE = auto()
     REFUSED = auto()
     UNKNOWN = auto()  # no majority has answered: the request may still take effect
 
     @classmethod
-    def of(cls, result: CommandResult | None) -> Outcome:
+    def of(cls, result: CommandResult | None) -> LeaseOutcome:
         if result is None:
             return cls.UNKNOWN
         return cls.DONE if result.is_done else cls.REFUSED
@@ -186,18 +186,18 @@ class LeaseService:
 
     # LiteFS's requests.
 
-    async def acquire(self, session: str, value: str) -> Outcome:
+    async def acquire(self, session: str, value: str) -> LeaseOutcome:
         """Acquire the free lease, or take it over from the node that hands it to this one in the same session."""
         member = self.member
         if not member.is_member:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         await wait_for_leader(member)
         lease = member.state.lease
         if lease and lease.session == session and lease.node != member.name:
             return await self._take_over(lease, value)
         return await self._acquire_free_lease(session, value)
 
-    async def _take_over(self, lease: HeldLease, value: str) -> Outcome:
+    async def _take_over(self, lease: HeldLease, value: str) -> LeaseOutcome:
         # This node may have held the lease in this session before.
         self._ended.pop(lease.session, None)
         await self._replace_far_leader()
@@ -213,29 +213,29 @@ class LeaseService:
         )
         return await self._get_lease(command)
 
-    async def _acquire_free_lease(self, session: str, value: str) -> Outcome:
+    async def _acquire_free_lease(self, session: str, value: str) -> LeaseOutcome:
         """Acquire the lease if this node has the newest data, and no better node takes it."""
         member = self.member
         candidacy = self.candidacy
         state = member.state
         if state.lease or session in self._ended or self._cluster_id != member.cluster_id:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         if candidacy.declines_lease():
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         # This first check also applies the spool, and announces the positions that the other nodes wait for.
         record = await candidacy.find_record()
         if record is None:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         has_better = await candidacy.wait_for_better()
         if has_better:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         await self._replace_far_leader()
         # The record, the positions and the lease may have changed during the wait.
         record = await candidacy.find_record()
         if record is None or member.state.lease or session in self._ended:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         if candidacy.awaits_complete_node():
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         command = Acquire(
             session=session,
             node=member.name,
@@ -259,7 +259,7 @@ class LeaseService:
         if 2 * commit_time > self._confirmation_timeout / 2:
             await take_leadership(self.member, ANSWER + commit_time, is_optional=False)
 
-    async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
+    async def _get_lease(self, command: Acquire | TakeOver) -> LeaseOutcome:
         """Propose the command. LiteFS gets DONE only once the grant is confirmed, and its start is stored."""
         session = command.session
         # The deadline counts from the proposal, which is before any node starts its expiry timer.
@@ -277,14 +277,14 @@ class LeaseService:
             self._end_for_good(session)
             # Raft may still have granted the lease. If so, this call leads to its release.
             self.on_change()
-            return Outcome.UNKNOWN
+            return LeaseOutcome.UNKNOWN
         if session in self._ended or not result.is_done or result.state.lease is None:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         grant = result.state.lease.grant
         self._hold(LocalLease(session, grant, proposed, proposed + self.member.times.ttl))
         # LiteFS first renews up to TTL/2 after this answer: too late to confirm that in time if the grant took long.
         self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation_timeout))
-        return Outcome.DONE
+        return LeaseOutcome.DONE
 
     async def _try_to_store_start(self, grants: int, until: float) -> bool:
         """Return True if the positions at this start are stored in time (replication/DESIGN.md)."""
@@ -312,21 +312,21 @@ class LeaseService:
             renewed.deadline = max(renewed.deadline, last.deadline)
         self._hold(renewed)
 
-    async def renew(self, session: str) -> Outcome:
+    async def renew(self, session: str) -> LeaseOutcome:
         """Renew the lease, unless it is lost."""
         member = self.member
         lease = member.state.lease
         if lease and lease.session == session and lease.node != member.name:
             # This is a handoff. LiteFS continues with an acquire (consul.go, AcquireExisting).
-            return Outcome.DONE
+            return LeaseOutcome.DONE
         if session in self._ended:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         local_lease = self.local_lease
         if local_lease and local_lease.session == session:
             return await self._renew_before_deadline(local_lease)
         return await self._renew_without_deadline(session)
 
-    async def _renew_without_deadline(self, session: str) -> Outcome:
+    async def _renew_without_deadline(self, session: str) -> LeaseOutcome:
         """Renew a lease that may have been granted before this process started."""
         member = self.member
         lease = member.state.lease
@@ -334,23 +334,23 @@ class LeaseService:
             # This process may not have applied the grant yet. It may wait for a leader as long as a renewal may take.
             result = await catch_up(member, max(ANSWER / 2, member.times.renewal_window))
             if result is None:
-                return Outcome.UNKNOWN
+                return LeaseOutcome.UNKNOWN
             lease = result.state.lease
         if lease is None or lease.session != session or lease.node != member.name:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         # After the cutoff, the supervisor kills LiteFS. A request that it has left behind must not delay the failover.
         cutoff = member.shortest_times.renewal_cutoff(self.inherited_deadline)
         outcome = await self._propose_renewal(session, lease.grant, min(cutoff, now() + self._renewal_timeout))
-        return Outcome.REFUSED if outcome is Outcome.UNKNOWN and now() >= cutoff else outcome
+        return LeaseOutcome.REFUSED if outcome is LeaseOutcome.UNKNOWN and now() >= cutoff else outcome
 
-    async def _renew_before_deadline(self, lease: LocalLease) -> Outcome:
+    async def _renew_before_deadline(self, lease: LocalLease) -> LeaseOutcome:
         """Renew a lease whose deadline is known. Refuse in time for LiteFS to step down if no majority answers."""
         outcome = await self._propose_renewal(lease.session, lease.grant, self._cutoff(lease))
-        if outcome is Outcome.UNKNOWN:
+        if outcome is LeaseOutcome.UNKNOWN:
             self._end_for_good(lease.session)
             logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
-            return Outcome.REFUSED
-        if outcome is Outcome.DONE:
+            return LeaseOutcome.REFUSED
+        if outcome is LeaseOutcome.DONE:
             await self._prepare_next_renewal()
         return outcome
 
@@ -376,22 +376,22 @@ class LeaseService:
         """Seconds for one attempt: time for its two commands, Renew and Barrier, and for a third one as a reserve."""
         return ANSWER / 2 + 3 * self.member.commit_time
 
-    async def _propose_renewal(self, session: str, grant: int, until: float) -> Outcome:
+    async def _propose_renewal(self, session: str, grant: int, until: float) -> LeaseOutcome:
         """Repeat the renewal until its result is known. Each attempt counts the new deadline from its own start."""
         while True:
             proposed = now()
             if proposed >= until:
-                return Outcome.UNKNOWN
+                return LeaseOutcome.UNKNOWN
             seconds = self._length.choose(is_leader=self.member.raft_leader == self.member.name)
             renewal = Renew(session=session, grant=grant, seconds=seconds)
             result = await propose_and_confirm(self.member, renewal, min(until, proposed + self._renewal_timeout))
             if result is not None:
                 if result.is_done:
                     self._extend(LocalLease(session, grant, proposed, proposed + seconds))
-                return Outcome.of(result)
+                return LeaseOutcome.of(result)
             await asyncio.sleep(min(_RENEWAL_RETRY, max(0.0, until - now())))
 
-    async def release(self, session: str) -> Outcome:
+    async def release(self, session: str) -> LeaseOutcome:
         """Release the lease. If LiteFS has stopped in an orderly way, others need its last transactions.
 
         Otherwise (it has died, or a renewal was refused) they take over as if the machine had failed: this node may
@@ -401,7 +401,7 @@ class LeaseService:
         is_orderly = self.local_lease is not None and session not in self._ended
         self._end_for_good(session)
         if lease is None or lease.session != session:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         record = await self._stopped_record(lease.grant) if is_orderly else NO_RECORD
         return await self._propose_release(lease, record)
 
@@ -419,12 +419,12 @@ class LeaseService:
         self._proposed_records.append((grant, stopped))
         return stopped
 
-    async def _propose_release(self, lease: HeldLease, in_sync: InSync = NO_RECORD) -> Outcome:
+    async def _propose_release(self, lease: HeldLease, in_sync: InSync = NO_RECORD) -> LeaseOutcome:
         if lease.node != self.member.name:
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         release = Release(session=lease.session, grant=lease.grant, in_sync=in_sync)
-        outcome = Outcome.of(await propose(self.member, release, now() + ANSWER))
-        if outcome is Outcome.UNKNOWN and self._releasing != lease.grant:
+        outcome = LeaseOutcome.of(await propose(self.member, release, now() + ANSWER))
+        if outcome is LeaseOutcome.UNKNOWN and self._releasing != lease.grant:
             self._releasing = lease.grant
             self._tasks.start(self._release_until_known(release))
         return outcome
@@ -443,22 +443,22 @@ class LeaseService:
 
     # Requests of this node's supervisor and of the lease process.
 
-    async def on_litefs_exit(self, until: float) -> Outcome:
+    async def on_litefs_exit(self, until: float) -> LeaseOutcome:
         """Release the lease of a LiteFS that has ended, unless `until` is over.
 
         A lease in an unknown session may belong to another machine with this node's name, so it is left to expire.
         """
         if now() > until:
-            return Outcome.UNKNOWN
+            return LeaseOutcome.UNKNOWN
         # A grant that is confirmed from now on has no LiteFS to use it.
         for session in self._acquiring:
             self._end_for_good(session)
         result = await catch_up(self.member)
         if result is None or now() > until:
-            return Outcome.UNKNOWN
+            return LeaseOutcome.UNKNOWN
         lease = result.state.lease
         if lease is None or not self._is_own(lease):
-            return Outcome.REFUSED
+            return LeaseOutcome.REFUSED
         # Ending the session first tells `release` that the stop was not orderly.
         self._end_for_good(lease.session)
         return await self.release(lease.session)
@@ -476,7 +476,7 @@ class LeaseService:
         self._proposed_records.append((lease.grant, record))
         update = UpdateInSync(session=lease.session, grant=lease.grant, in_sync=record)
         until = now() + ANSWER + self.member.commit_time
-        return Outcome.of(await propose(self.member, update, until)) is Outcome.DONE
+        return LeaseOutcome.of(await propose(self.member, update, until)) is LeaseOutcome.DONE
 
     async def confirm_start(self, start: StartPositions) -> None:
         """Try to tell all nodes that the standbys have this start, so that the last primary's commits can return."""

@@ -32,7 +32,7 @@ def grant_id(start: StartPositions) -> int:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class GrantOutcome:
     """The fate of the transactions of one of this node's grants, after the grants up to `compared`. Pure.
 
     - `kept`: the last TXID of each database that all later primaries have taken over; None before the first one
@@ -43,7 +43,7 @@ class Outcome:
     kept: dict[str, int] | None = None
     lost_after: dict[str, int] | None = None
 
-    def after(self, starts: Sequence[StartPositions], is_own: Callable[[str, Position], bool]) -> Outcome:
+    def after(self, starts: Sequence[StartPositions], is_own: Callable[[str, Position], bool]) -> GrantOutcome:
         """Return the outcome after these starts. `is_own` tells if this node's copy of a database has a position."""
         outcome = self
         for start in starts:
@@ -53,14 +53,14 @@ class Outcome:
                 outcome = outcome._settle(start)
         return outcome
 
-    def _compare(self, start: StartPositions, is_own: Callable[[str, Position], bool]) -> Outcome:
+    def _compare(self, start: StartPositions, is_own: Callable[[str, Position], bool]) -> GrantOutcome:
         kept = {name: at.txid for name, at in parse_positions(start.positions).items() if is_own(name, at)}
         if self.kept is not None:
             # An equal checksum is not enough: a primary in between may have repeated a lost change, such as adding 1.
             kept = {name: min(txid, self.kept.get(name, 0)) for name, txid in kept.items()}
-        return Outcome(compared=start.grant, kept=kept)
+        return GrantOutcome(compared=start.grant, kept=kept)
 
-    def _settle(self, start: StartPositions) -> Outcome:
+    def _settle(self, start: StartPositions) -> GrantOutcome:
         if self.kept is None:  # it is this node's own start
             return self
         return replace(self, lost_after={name: at.txid for name, at in parse_positions(start.positions).items()})
@@ -78,10 +78,10 @@ class Outcome:
         return False if txid > self.lost_after.get(database, txid) else None
 
 
-def read_outcomes(run_path: Path) -> dict[int, Outcome]:
+def read_outcomes(run_path: Path) -> dict[int, GrantOutcome]:
     """Return the outcomes by `grant_id`; none if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode((run_path / NAME).read_bytes(), type=dict[int, Outcome])
+        return msgspec.json.decode((run_path / NAME).read_bytes(), type=dict[int, GrantOutcome])
     except (OSError, msgspec.MsgspecError):
         return {}
 
@@ -101,7 +101,7 @@ class OutcomeTracker:
     def begin(self, start: StartPositions) -> None:
         """Track a grant of this node. Call this before LiteFS becomes the primary."""
         if grant_id(start) not in self._outcomes:
-            self._outcomes[grant_id(start)] = Outcome(compared=start.grant)
+            self._outcomes[grant_id(start)] = GrantOutcome(compared=start.grant)
             self._outcomes = dict(list(self._outcomes.items())[-MAX_STARTS:])
             self._changed.set()
 
@@ -129,7 +129,7 @@ class OutcomeTracker:
                 await asyncio.to_thread(self._publish, self._published)
             self._seen = starts
 
-    def _publish(self, outcomes: Mapping[int, Outcome]) -> None:
+    def _publish(self, outcomes: Mapping[int, GrantOutcome]) -> None:
         """Replace the file. It needs no sync: no commit outlives the machine."""
         path = self._run_path / NAME
         part = path.with_name(f".{NAME}")

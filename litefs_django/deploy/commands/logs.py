@@ -74,7 +74,7 @@ def _parse_time(text: str, option: str) -> float:
     return max(parse_moment(text, option).timestamp(), 1.0)
 
 
-class _Entry(NamedTuple):
+class _JournalEntry(NamedTuple):
     time: float
     node: str
     text: str
@@ -93,7 +93,7 @@ def show_logs(cluster: Cluster, console: Console, node: str | None, selection: S
         for error in cluster.absent.values():
             console.note(str(error))
     found = cluster.each(lambda machine: machine.ask(*_JOURNAL, *selection.as_arguments()), machines)
-    entries: list[_Entry] = []
+    entries: list[_JournalEntry] = []
     for machine, output in found.items():
         # journalctl has printed the newest line first.
         entries.extend(_parse_entries(machine, reversed(output.split("\n"))))
@@ -117,7 +117,7 @@ def _follow(machine: Machine, console: Console, cursor: str | None) -> None:
         raise DeployError(f"Lost the log of {machine.name} (exit code {process.returncode}). Run the command again.")
 
 
-def _parse_entries(machine: Machine, lines: Iterable[str]) -> Iterator[_Entry]:
+def _parse_entries(machine: Machine, lines: Iterable[str]) -> Iterator[_JournalEntry]:
     for line in lines:
         if not line.startswith("{"):
             continue
@@ -126,4 +126,4 @@ def _parse_entries(machine: Machine, lines: Iterable[str]) -> Iterator[_Entry]:
         # The journal gives a list of bytes for text with control characters, which must not reach the terminal.
         text = message if isinstance(message, str) else repr(bytes(message))[2:-1]
         seconds = int(fields["__REALTIME_TIMESTAMP"]) / 1e6
-        yield _Entry(seconds, machine.name, text.removeprefix(f"{machine.name} "), fields.get("__CURSOR", ""))
+        yield _JournalEntry(seconds, machine.name, text.removeprefix(f"{machine.name} "), fields.get("__CURSOR", ""))

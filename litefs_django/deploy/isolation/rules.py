@@ -28,7 +28,7 @@ class Isolated(PermissionError):
 
 
 @dataclass(frozen=True)
-class Refusal:
+class RefusedCall:
     """A call that the isolation has refused, or that the kernel may have."""
 
     kind: Kind
@@ -93,7 +93,7 @@ class Isolation:
         """Store a refusal in a file, because the site may catch the exception."""
         if callers.is_reporting():
             return
-        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_loading_settings())
+        refusal = RefusedCall(kind, reason, callers.running_migration(), callers.is_loading_settings())
         with open(self.directory / "refusals", "a", encoding="utf-8") as file:
             file.write(f"{json.dumps(asdict(refusal))}\n")
 
@@ -101,7 +101,7 @@ class Isolation:
         self.record(kind, reason)
         raise Isolated(errno.EACCES, f"This isolated run of the site must change nothing real, but {reason}")
 
-    def refusals(self) -> list[Refusal]:
+    def refusals(self) -> list[RefusedCall]:
         """Return the refusals of all processes, in order, and each once."""
         return list(dict.fromkeys(self.attempts()))
 
@@ -121,14 +121,14 @@ class Isolation:
                 return refusal.reason
         return ""
 
-    def attempts(self) -> list[Refusal]:
+    def attempts(self) -> list[RefusedCall]:
         """Return the refusals with their repetitions."""
         try:
             text = (self.directory / "refusals").read_text("utf-8")
         except FileNotFoundError:
             return []
         *lines, _ = text.split("\n")  # another process may still be writing the last line
-        return [Refusal(**json.loads(line)) for line in lines]
+        return [RefusedCall(**json.loads(line)) for line in lines]
 
 
 def causes(error: BaseException | None) -> list[BaseException]:

@@ -22,7 +22,7 @@ from django.template.defaultfilters import filesizeformat
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Get
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation, Refusal
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation, RefusedCall
 from litefs_django.deploy.on_machine import admin_visit
 from litefs_django.deploy.on_machine.trial import Page, check_page, running_server
 
@@ -151,7 +151,7 @@ class IsolatedSite:
             self.untried.append(sentence)
         return {}
 
-    def _find_excuse(self, new_refusals: list[Refusal]) -> str | None:
+    def _find_excuse(self, new_refusals: list[RefusedCall]) -> str | None:
         """Return how the isolation may have caused a failure, or None."""
         if new_refusals:
             return new_refusals[-1].reason

@@ -29,7 +29,7 @@ _SQLITE_HEADER_SIZE = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class RejectedDatabase:
     """LiteFS cannot start with this database. `at` is the last time.monotonic() at which that was found."""
 
     database: str
@@ -43,7 +43,7 @@ class DamageFindings:
     """
 
     def __init__(self) -> None:
-        self.refusal: Refusal | None = None
+        self.refusal: RejectedDatabase | None = None
         self.snapshot_failed_at = -math.inf
         self._log = _OpeningLog()
         self._mismatches: dict[str, int] = {}  # the run in which each database did not match its checksum
@@ -70,7 +70,7 @@ class DamageFindings:
         earlier = self.refusal
         if earlier is None or earlier.database != name:
             logger.error("%s is damaged: %s", name, reason)
-        self.refusal = Refusal(name, time.monotonic())
+        self.refusal = RejectedDatabase(name, time.monotonic())
 
     def record_mismatch(self, name: str, run: int) -> bool:
         """Record that a database differs from its checksum. Return False if that was already known in this run."""

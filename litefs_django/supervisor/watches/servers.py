@@ -50,7 +50,7 @@ _IDLE_SHARE = 0.03  # of a core; a server that hangs uses no more
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class HealthCheckResult:
     """The result of one health check: a `status`, or else an `error`."""
 
     status: int | None = None
@@ -70,20 +70,20 @@ class ServerClient:
     def __init__(self, config: SupervisorConfig, node: str) -> None:
         self._checks = RepeatedChecks(config.applications[node], config.https_identity, should_check_port=True)
 
-    def ask(self, check: str, timeout: float) -> Outcome:
+    def ask(self, check: str, timeout: float) -> HealthCheckResult:
         began = time.monotonic()
         try:
             status, headers, _ = self._checks.ask(check, timeout)
         except (OSError, HTTPException) as error:
             reason = getattr(error, "strerror", "") or str(error)
-            return Outcome(error=reason, has_timed_out=isinstance(error, TimeoutError))
+            return HealthCheckResult(error=reason, has_timed_out=isinstance(error, TimeoutError))
         if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
             # Such a response comes from a proxy, or from a project that cannot be loaded.
-            return Outcome(error=f"status {status}")
+            return HealthCheckResult(error=f"status {status}")
         if time.monotonic() >= began + _MAX_CLOCK_DELAY:
-            return Outcome(status=status)
+            return HealthCheckResult(status=status)
         # uWSGI sends no Date, but Django sets Expires to the current time.
-        return Outcome(status=status, clock=_read_clock(headers["Date"] or headers["Expires"] or ""))
+        return HealthCheckResult(status=status, clock=_read_clock(headers["Date"] or headers["Expires"] or ""))
 
 
 def _read_clock(header: str) -> float | None:
@@ -111,7 +111,7 @@ class ServerProbe(Watch):
         self._lock = threading.RLock()  # for changes of the following attributes; each can be read without it
         self.failing_since: float | None = None
         self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
-        self.clock: float | None = None  # the last `Outcome.clock` since the last error
+        self.clock: float | None = None  # the last `HealthCheckResult.clock` since the last error
         self._has_timed_out = False  # in the last request
 
     def is_ready(self, timeout: float) -> bool:
@@ -131,7 +131,7 @@ class ServerProbe(Watch):
         self._loop.interval = max(0.0, began + _RETRY_INTERVAL - time.monotonic())
         self._on_silence(outcome, self._begin_failure(began))
 
-    def _ask_for_liveness(self, began: float) -> Outcome:
+    def _ask_for_liveness(self, began: float) -> HealthCheckResult:
         return self._ask("liveness", TIMEOUT)
 
     def _begin_failure(self, began: float) -> float:
@@ -144,7 +144,7 @@ class ServerProbe(Watch):
     def _on_answer(self, status: int) -> None:
         self._loop.interval = _INTERVAL
 
-    def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
+    def _on_silence(self, outcome: HealthCheckResult, silent_for: float) -> None:
         """Count the failed check. If the node is the primary, complain to its supervisor."""
         self._update_fault(outcome, silent_for)
         if self._litefs.mount_report.primary == self._node:
@@ -152,7 +152,7 @@ class ServerProbe(Watch):
             with suppress(SupervisorError):
                 ask_node(self._config.peers, self._node, "unreachable", timeout=_COMPLAINT_TIMEOUT)
 
-    def _ask(self, check: str, timeout: float) -> Outcome:
+    def _ask(self, check: str, timeout: float) -> HealthCheckResult:
         outcome = self._client.ask(check, timeout)
         with self._lock:
             self._has_timed_out = outcome.has_timed_out
@@ -164,7 +164,7 @@ class ServerProbe(Watch):
                 self.clock = outcome.clock
         return outcome
 
-    def _update_fault(self, outcome: Outcome, silent_for: float, timeout: float = TIMEOUT) -> None:
+    def _update_fault(self, outcome: HealthCheckResult, silent_for: float, timeout: float = TIMEOUT) -> None:
         if silent_for >= timeout:
             with self._lock:
                 self.fault = f"has not answered for {silent_for:.0f} s ({outcome.error})"
@@ -222,14 +222,14 @@ class OwnServerProbe(ServerProbe):
         if self._litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
             super().check()
 
-    def _ask_for_liveness(self, began: float) -> Outcome:
+    def _ask_for_liveness(self, began: float) -> HealthCheckResult:
         """Wait as long as a busy server may need. But let a server that surely hangs fail sooner."""
         answer = run_in_thread(partial(self._ask, "liveness", TIMEOUT))
         wait([answer], TIMEOUT_OF_HANG - _IDLE_WINDOW)
         while not answer.done() and (server := self._app.application):
             used = activity.cpu_seconds(server.pid)
             if not wait([answer], _IDLE_WINDOW).done and self._surely_hangs(server, used):
-                self._judge(Outcome(error="timed out"), self._begin_failure(began), TIMEOUT_OF_HANG)
+                self._judge(HealthCheckResult(error="timed out"), self._begin_failure(began), TIMEOUT_OF_HANG)
         outcome = answer.result()
         if outcome.status is not None:
             # The answer may have come just before the failure began.
@@ -262,7 +262,7 @@ class OwnServerProbe(ServerProbe):
         self._answered_at = time.monotonic()
         self._loop.interval = _PRIMARY_INTERVAL
 
-    def _on_silence(self, outcome: Outcome, silent_for: float) -> None:
+    def _on_silence(self, outcome: HealthCheckResult, silent_for: float) -> None:
         with self._lock:
             # Complaints count only for a server that answers here.
             self._complaints = None
@@ -272,7 +272,7 @@ class OwnServerProbe(ServerProbe):
             return
         self._judge(outcome, silent_for, TIMEOUT)
 
-    def _judge(self, outcome: Outcome, silent_for: float, timeout: float) -> None:
+    def _judge(self, outcome: HealthCheckResult, silent_for: float, timeout: float) -> None:
         config = self._config
         now = time.monotonic()
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from litefs_django.alerts.ledger import Entry
+from litefs_django.alerts.ledger import LedgerEntry
 from litefs_django.alerts.message import compose
 from litefs_django.health.rules import Problem, Rule
 
@@ -17,7 +17,9 @@ WITNESS = Rule.VOTER_UNREACHABLE.problem("The lease process of c is unreachable.
 
 
 def lines(problems: list[Problem], kind: Literal["open", "ended"] = "open") -> list[str]:
-    news = [Entry(kind=kind, problem=it, observer="b", pending=frozenset(), made_at=0, seen_at=0) for it in problems]
+    news = [
+        LedgerEntry(kind=kind, problem=it, observer="b", pending=frozenset(), made_at=0, seen_at=0) for it in problems
+    ]
     return compose(news, problems if kind == "open" else [], "b", "b", 0).body.splitlines()[2:]
 
 

@@ -16,7 +16,7 @@ from litefs_django.backup.errors import BackupError, Conflict, MissingFile
 from litefs_django.backup.maintenance import Maintenance
 from litefs_django.backup.node_record import NodeRecord, Permit
 from litefs_django.backup.records import read_mark
-from litefs_django.backup.storage import Entry
+from litefs_django.backup.storage import ListedFile
 from litefs_django.backup.store import BackupStore
 from litefs_django.backup.takeover import Successor
 from tests.unit.backup.transactions import Transactions, in_rollback_mode
@@ -53,11 +53,11 @@ class MemoryStorage:
         self.contents: dict[str, bytes] = {}
         self.fault: Callable[[str, str], object] = lambda operation, path: None
 
-    def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
+    def files(self, directory: str, start: str = "", end: str = "~") -> list[ListedFile]:
         self.fault("list", directory)
         first, last = f"{directory}/{start}", f"{directory}/{end}"
         found = list(self.contents.items())
-        return [Entry(path, len(data), str(hash(data))) for path, data in found if first < path < last]
+        return [ListedFile(path, len(data), str(hash(data))) for path, data in found if first < path < last]
 
     def directories(self, directory: str) -> list[str]:
         return sorted({file.path.split("/")[1] for file in self.files(directory)})

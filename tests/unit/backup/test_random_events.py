@@ -20,7 +20,7 @@ from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.errors import BackupError, NotInBackup, Refused
 from litefs_django.backup.litestream_format import parse_header
 from litefs_django.backup.plan import plan
-from litefs_django.backup.storage import Entry
+from litefs_django.backup.storage import ListedFile
 from litefs_django.backup.store import BackupStore
 from tests.support.variants import exhaustive
 from tests.unit.backup.simulation import Clock, MemoryStorage, Node, store_of
@@ -52,7 +52,7 @@ class BadStorage(MemoryStorage):
         if self._is_failing(path) and not (operation == "write" and self.is_delaying):
             raise BackupError("The storage refuses.")
 
-    def files(self, directory: str, start: str = "", end: str = "~") -> list[Entry]:
+    def files(self, directory: str, start: str = "", end: str = "~") -> list[ListedFile]:
         return sorted(super().files(directory, start, end), key=lambda entry: sum(entry.path.encode()) % 7)
 
     def put(self, path: str, data: bytes) -> None:

@@ -29,7 +29,7 @@ def backlog(monkeypatch: pytest.MonkeyPatch) -> replica.Backlog:
 def test_a_change_that_this_node_cannot_show_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = SimpleNamespace(forwarding_timeout=0.01, run_path=tmp_path)
     monkeypatch.setattr("litefs_django.conf.site_conf.get_settings", lambda: settings)
-    monkeypatch.setattr(calls, "run", lambda *arguments: calls.Outcome(OWN_TXID + 1, None))
+    monkeypatch.setattr(calls, "run", lambda *arguments: calls.AppliedChange(OWN_TXID + 1, None))
     assert database.is_on_litefs()
     with pytest.raises(OSError, match="Input/output") as raised:
         Store("media").change("make_directory", "/a", 0o755)

@@ -18,10 +18,10 @@ def test_a_change_does_not_wait_for_large_files(store: Store, monkeypatch: pytes
     """The calls are faked, because real ones would need large files to take as long."""
     names = []
 
-    def run(directory: str, name: str, *arguments: object) -> calls.Outcome:
+    def run(directory: str, name: str, *arguments: object) -> calls.AppliedChange:
         names.append(name)
         time.sleep(0.005)
-        return calls.Outcome(0, None)
+        return calls.AppliedChange(0, None)
 
     monkeypatch.setattr(calls, "run", run)
     entry = Entry(0o100644, PARTS * PART_SIZE, 0, 0, None)

@@ -28,8 +28,8 @@ from litefs_django.cluster.raft.pysyncobj_adapter.transport import (
     COMMAND,
     INDEX,
     KEEPALIVE,
-    Entry,
     LeaseTransport,
+    LogEntry,
     MemberCallbacks,
 )
 from litefs_django.cluster.raft.raft_file import RaftFile
@@ -84,7 +84,7 @@ class Snapshot:
         self._text = ""
         self._last_index: int | None = None  # of a snapshot that PySyncObj has not asked for yet
 
-    def serialize(self, data: tuple[object, Entry, Entry, object], last_index: int) -> None:
+    def serialize(self, data: tuple[object, LogEntry, LogEntry, object], last_index: int) -> None:
         _, last, previous, _ = data
         state = states.encode_state(self._raft.state)
         self._text = json.dumps({"state": state, "entries": [previous, last]}, default=bytes.decode)
@@ -107,12 +107,12 @@ class Snapshot:
     def cancelTransmisstion(self, node: Node) -> None:  # noqa: N802
         pass
 
-    def load(self) -> tuple[State, list[Entry]]:
+    def load(self) -> tuple[State, list[LogEntry]]:
         """Return the state and the entries. Raise LeaseError if the snapshot is unreadable."""
         try:
             content = json.loads(self._text)
             state = states.decode_state(content["state"])
-            entries: list[Entry] = [
+            entries: list[LogEntry] = [
                 (str(command), int(index), int(term)) for command, index, term in content["entries"]
             ]
         except (ValueError, TypeError, LookupError, AttributeError) as error:
@@ -192,7 +192,7 @@ class ReplicatedLog(SyncObj):
         self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
         # PySyncObj's log must never be empty, so copy its first entry before the journal replaces it.
         self._journal.add(*self._SyncObj__raftLog[0])
-        self._SyncObj__raftLog: Sequence[Entry] = self._journal
+        self._SyncObj__raftLog: Sequence[LogEntry] = self._journal
         # PySyncObj has read the term and the vote from its own, new log. Without them, this node could vote twice.
         self._SyncObj__raftCurrentTerm = file.record.term
         self._SyncObj__votedForNodeId = file.record.vote
@@ -231,8 +231,8 @@ class ReplicatedLog(SyncObj):
         unapplied: int = index - self.raftLastApplied
         return unapplied > 1 or (unapplied == 1 and not states.is_routine(command))
 
-    def _entry(self, index: int) -> Entry:
-        entry: Entry = self._journal[index - self._journal[0][INDEX]]
+    def _entry(self, index: int) -> LogEntry:
+        entry: LogEntry = self._journal[index - self._journal[0][INDEX]]
         return entry
 
     def seconds_until_campaign(self) -> float:

@@ -50,13 +50,13 @@ _EARLY_HELLO = 0.04
 _LOG_MESSAGES = {"append_entries", "next_node_idx", "apply_command", "apply_command_response"}
 
 # Command, index and term of a log entry.
-Entry = tuple[str | bytes, int, int]
+LogEntry = tuple[str | bytes, int, int]
 COMMAND: Final = 0
 INDEX: Final = 1
 TERM: Final = 2
 
 
-def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool:
+def _remove_known_entries(message: dict[str, Any], log: Sequence[LogEntry]) -> bool:
     """Remove what the log has already from a leader's message. Return False if the message can be ignored.
 
     Entries with the same index and term are equal, and so are all entries before them (Raft's log matching property).
@@ -65,7 +65,7 @@ def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool
     if "prevLogIdx" not in message:
         # The message is a snapshot, which must not commit anything.
         message["commit_index"] = 0
-    entries: Sequence[Entry] = message.get("entries", ())
+    entries: Sequence[LogEntry] = message.get("entries", ())
     known = 0
     for _, index, term in entries:
         place = index - log[0][INDEX]
@@ -81,7 +81,7 @@ def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool
     return known < len(entries) or last_known[INDEX] == log[-1][INDEX]
 
 
-def _lacks_applied_entry(message: Mapping[str, Any], log: Sequence[Entry], applied: int) -> bool:
+def _lacks_applied_entry(message: Mapping[str, Any], log: Sequence[LogEntry], applied: int) -> bool:
     """Return True if the leader's log has another entry in a place that this node has applied."""
     before: int | None = message.get("prevLogIdx")
     if before is None or not log[0][INDEX] <= before <= applied:

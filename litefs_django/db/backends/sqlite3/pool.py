@@ -28,7 +28,7 @@ _ROLE_INTERVAL = 0.05  # seconds in which one answer of LiteFS about its role se
 
 
 @dataclass(eq=False, slots=True)
-class Entry:
+class PooledConnection:
     """A connection that may be reused."""
 
     connection: GuardedConnection
@@ -46,12 +46,12 @@ class Entry:
 # By process id and key. A child process must not use its parent's connections: another thread can leave one during
 # the fork, and uWSGI forks without calling the functions of os.register_at_fork().
 # There is no lock: a thread owns an entry once it has removed it from its list, and the newest entry is the last.
-_unused: dict[tuple[int, Hashable], list[Entry]] = {}
+_unused: dict[tuple[int, Hashable], list[PooledConnection]] = {}
 # The time at which LiteFS last showed a role, by database and `is_writable`.
 _role_seen_at: dict[tuple[Path, bool], float] = {}
 
 
-def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
+def register(connection: GuardedConnection, key: Hashable) -> PooledConnection | None:
     """Return the entry of a new connection, or None if it will not be reused."""
     if not is_serving() or connection.role.generation is None or connection.setup.is_custom:
         return None
@@ -59,10 +59,10 @@ def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
         has_statistics, schema = run_locked(connection.reads.statement_lock, _read_schema, connection)
     except sqlite3.Error:
         return None
-    return Entry(connection, key, has_statistics, schema)
+    return PooledConnection(connection, key, has_statistics, schema)
 
 
-def keep(entry: Entry) -> bool:
+def keep(entry: PooledConnection) -> bool:
     """Make the connection like a new one, and keep it for `take`. Return False if it must be closed."""
     # A site that keeps the connection, or a cursor, could use it during a later request. Only the reference count shows
     # that, because Django gives out the connection itself.
@@ -91,7 +91,7 @@ def keep(entry: Entry) -> bool:
     return True
 
 
-def take(key: Hashable) -> Entry | None:
+def take(key: Hashable) -> PooledConnection | None:
     """Return an open connection of the node's current role, or None."""
     entries = _unused.get((os.getpid(), key), [])
     while True:
@@ -107,7 +107,7 @@ def take(key: Hashable) -> Entry | None:
         entry.connection.close()
 
 
-def _prepare_reuse(entry: Entry) -> bool:
+def _prepare_reuse(entry: PooledConnection) -> bool:
     """Reserve the connection for a request, unless the schema or its statistics have changed. Then return False.
 
     Raise sqlite3.Error if the connection is stale.
@@ -177,7 +177,7 @@ def close_unused() -> None:
         _close(entries)
 
 
-def _close(entries: list[Entry]) -> None:
+def _close(entries: list[PooledConnection]) -> None:
     while entries:
         # Another thread may take the last one first.
         with suppress(IndexError):

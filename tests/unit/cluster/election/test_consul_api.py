@@ -12,7 +12,7 @@ import pytest
 
 from litefs_django.cluster.election.consul_api import ConsulApi
 from litefs_django.cluster.election.http_server import Request
-from litefs_django.cluster.election.lease import LeaseService, Outcome
+from litefs_django.cluster.election.lease import LeaseOutcome, LeaseService
 from litefs_django.cluster.raft.rules.state import HeldLease, State
 from litefs_django.cluster.raft.rules.timing import LeaseTimes
 
@@ -26,7 +26,7 @@ def answer(method: str, path: str, query: dict[str, str], body: bytes) -> tuple[
     state = State(lease=HeldLease(session="s1", node="web1", value="value", ttl=3.0, grant=1))
     member: Any = SimpleNamespace(name="web1", state=state, times=LeaseTimes(3.0))
     lease = create_autospec(LeaseService, instance=True)
-    lease.acquire.return_value = lease.renew.return_value = lease.release.return_value = Outcome.DONE
+    lease.acquire.return_value = lease.renew.return_value = lease.release.return_value = LeaseOutcome.DONE
     lease.ensure_current.return_value = lease.write_cluster_id.return_value = True
     lease.read_cluster_id.return_value = "LFSC1"
     lease.member = member

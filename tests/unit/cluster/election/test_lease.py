@@ -20,7 +20,7 @@ from litefs_django.cluster.election import lease as lease_module
 from litefs_django.cluster.election.candidacy import Candidacy
 from litefs_django.cluster.election.consul_api import ConsulApi
 from litefs_django.cluster.election.http_server import Request
-from litefs_django.cluster.election.lease import LeaseService, Outcome
+from litefs_django.cluster.election.lease import LeaseOutcome, LeaseService
 from litefs_django.cluster.raft import proposals
 from litefs_django.cluster.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django.cluster.raft.local_member import LocalMember
@@ -38,7 +38,7 @@ from tests.unit.simulated_time import JumpingLoop, now, runner
 __all__ = ["runner"]  # a fixture
 
 TTL = 1.5
-DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
+DONE, REFUSED, UNKNOWN = LeaseOutcome.DONE, LeaseOutcome.REFUSED, LeaseOutcome.UNKNOWN
 
 
 class FakeMember:
@@ -252,7 +252,7 @@ async def test_new_process_does_not_refuse_a_renewal_before_it_is_current(
 
 @pytest.mark.parametrize(("left", "outcome"), [(TTL, DONE), (0.3, REFUSED)])
 async def test_new_process_renews_only_before_the_cutoff(
-    lease: LeaseService, member: FakeMember, left: float, outcome: Outcome
+    lease: LeaseService, member: FakeMember, left: float, outcome: LeaseOutcome
 ) -> None:
     member.apply(Acquire(session="s1", node="web1", value="", ttl=TTL, after=0, cluster_id=""))
     lease.inherited_deadline = now() + left
@@ -341,7 +341,7 @@ async def test_acquire_needs_the_cluster_id(lease: LeaseService, member: FakeMem
 
 @pytest.mark.parametrize(("final", "outcome"), [({}, REFUSED), (None, DONE)], ids=["stopped", "failed"])
 async def test_a_stopping_node_replaces_only_a_failed_primary(
-    lease: LeaseService, member: FakeMember, final: dict[str, str] | None, outcome: Outcome
+    lease: LeaseService, member: FakeMember, final: dict[str, str] | None, outcome: LeaseOutcome
 ) -> None:
     member.in_sync, member.is_stopping = InSync(nodes=("web1", "web2"), final=final), True
     assert await lease.acquire("s1", "") is outcome
@@ -547,7 +547,7 @@ async def test_a_node_without_the_final_positions_lets_others_try_first(
 
 @pytest.mark.parametrize(("is_outdated", "outcome"), [(True, DONE), (False, REFUSED)])
 async def test_a_standby_whose_spool_does_not_continue_its_data(
-    lease: LeaseService, member: FakeMember, is_outdated: bool, outcome: Outcome
+    lease: LeaseService, member: FakeMember, is_outdated: bool, outcome: LeaseOutcome
 ) -> None:
     async def review(applied: dict[str, Position]) -> None:
         if is_outdated:
@@ -702,7 +702,7 @@ async def test_rivals_that_do_not_stop_the_first_election(
 
 @pytest.mark.parametrize(("nodes", "outcome"), [({"web1"}, DONE), ({"web1", "web2"}, REFUSED)])
 async def test_only_a_fixed_primary_without_replicas_may_have_an_older_disk(
-    lease: LeaseService, member: FakeMember, nodes: set[str], outcome: Outcome
+    lease: LeaseService, member: FakeMember, nodes: set[str], outcome: LeaseOutcome
 ) -> None:
     member.fixed_primary, member.nodes = "web1", frozenset(nodes)
     member.member_list = MemberList(names=("web1",))

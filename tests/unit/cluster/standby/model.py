@@ -24,7 +24,7 @@ from litefs_django.cluster.raft.rules.in_sync import InSync, Receipt
 from litefs_django.cluster.raft.rules.layout import Layout
 from litefs_django.cluster.raft.rules.state import StartPositions
 from litefs_django.cluster.standby.confirmations import required_nodes
-from litefs_django.cluster.standby.outcomes import Outcome
+from litefs_django.cluster.standby.outcomes import GrantOutcome
 from litefs_django.litefs.positions import has_reached
 from tests.unit.cluster.raft.in_sync_model import DATABASE, History, explore, history_of, parsed, positions
 
@@ -182,7 +182,7 @@ class Start(NamedTuple):
 
 
 class Waiting(NamedTuple):
-    """The commits of one grant on a node whose processes live, each with its TXID, and Outcome so far."""
+    """The commits of one grant on a node whose processes live, each with its TXID, and their outcome so far."""
 
     name: str
     grant: int
@@ -314,7 +314,7 @@ def _decide(cluster: Cluster, name: str, mistake: str) -> Cluster:
     ]
     waiting = [each for each in cluster.waiting if each.name != name]
     for each in (each for each in cluster.waiting if each.name == name):
-        before = Outcome(compared=each.compared, kept=None if each.kept is None else {DATABASE: each.kept})
+        before = GrantOutcome(compared=each.compared, kept=None if each.kept is None else {DATABASE: each.kept})
         after = before.after(starts, lambda _, at: not at.txid or parsed(own[: at.txid]).get(DATABASE) == at)
         if after.is_settled:
             verdicts = {number: after.is_saved(DATABASE, txid) for number, txid in each.commits}

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django.cluster.raft.rules.state import StartPositions, State
-from litefs_django.cluster.standby.outcomes import Outcome, OutcomeTracker, grant_id, read_outcomes
+from litefs_django.cluster.standby.outcomes import GrantOutcome, OutcomeTracker, grant_id, read_outcomes
 from litefs_django.litefs.positions import Position
 from litefs_django.litefs.transaction_files import file_name
 
@@ -41,7 +41,7 @@ def start(grant: int, txid: int, checksum: str = OWN, *, is_confirmed: bool = Tr
 )
 def test_verdicts(later: list[StartPositions], verdicts: list[bool | None]) -> None:
     """This node has committed 11 and 12 in grant 1."""
-    outcome = Outcome(compared=1).after([start(1, 10), *later], lambda name, at: at.checksum == OWN)
+    outcome = GrantOutcome(compared=1).after([start(1, 10), *later], lambda name, at: at.checksum == OWN)
     assert [outcome.is_saved("db", txid) for txid in (11, 12)] == verdicts
     assert outcome.is_saved("new", 1) is None
 
@@ -63,7 +63,7 @@ class Node:
         yield tracker
         task.cancel()
 
-    async def apply(self, tracker: OutcomeTracker, later: StartPositions) -> Outcome | None:
+    async def apply(self, tracker: OutcomeTracker, later: StartPositions) -> GrantOutcome | None:
         self.state = State(starts=(self.state.starts[0], later))
         tracker.on_change()
         async with asyncio.timeout(10):
@@ -95,5 +95,5 @@ async def test_grants_of_a_restarted_cluster_decide_nothing(tmp_path: Path) -> N
     async with node.running() as tracker:
         tracker.begin(start(1, 10))
         node.state = State(starts=(replace(start(1, 11), session="new"),))
-        assert await node.apply(tracker, start(2, 10)) == Outcome(compared=1)
+        assert await node.apply(tracker, start(2, 10)) == GrantOutcome(compared=1)
         assert tracker.has_compared(2)

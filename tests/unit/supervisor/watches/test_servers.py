@@ -180,15 +180,15 @@ def test_only_a_server_that_surely_hangs_fails_early(
         os.utime(tmp_path / overload.DIRECTORY / "progress", (0, time.time() - last_progress))
     has_failed = []
 
-    def wait(futures: list[Future[servers.Outcome]], timeout: float) -> Mock:
+    def wait(futures: list[Future[servers.HealthCheckResult]], timeout: float) -> Mock:
         """The answer comes after 5 s."""
         has_failed.append(bool(server.probe.fault) and not server.probe.is_excused)
         server.now += timeout
         return Mock(done=server.now >= 1005 and futures[0].result())
 
-    def ask(check: str, timeout: float) -> servers.Outcome:
+    def ask(check: str, timeout: float) -> servers.HealthCheckResult:
         wait_until(lambda: server.now >= 1005, "the server answers")
-        return servers.Outcome(status=200)
+        return servers.HealthCheckResult(status=200)
 
     monkeypatch.setattr(servers, "wait", wait)
     monkeypatch.setattr(server.probe._client, "ask", ask)
