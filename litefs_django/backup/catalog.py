@@ -193,7 +193,7 @@ class Catalog:
 
 def is_late(header: StoredHeader, takeovers: Sequence[Takeover]) -> bool:
     """Return True if a former owner wrote the file, and it has transactions after the next owner's takeover."""
-    return any(header.term < takeover.term and header.last > takeover.after for takeover in takeovers)
+    return any(header.epoch < takeover.epoch and header.last > takeover.after for takeover in takeovers)
 
 
 def _belongs_to(file: StoredFile, history: History) -> bool:

@@ -24,8 +24,8 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
         if name in configured or database_name_problem(name):
             return False
         catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, patience=PATIENCE))
-        if catalog.mark is None:  # Litestream's own files have no term
-            return any(catalog.header(file).term for file in catalog.all_snapshots[-1:])
+        if catalog.mark is None:  # Litestream's own files have no epoch
+            return any(catalog.header(file).epoch for file in catalog.all_snapshots[-1:])
         site = catalog.mark.site
         if not site and not configured:  # a site that has only added databases
             return True

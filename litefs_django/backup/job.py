@@ -20,7 +20,7 @@ from litefs_django.backup.maintenance import Maintenance
 from litefs_django.backup.node_record import Memory, NodeRecord
 from litefs_django.backup.owner import Owner
 from litefs_django.backup.process_config import BackupConfig
-from litefs_django.backup.safeguards import answer_claim
+from litefs_django.backup.safeguards import answer_takeover_request
 from litefs_django.backup.snapshot import take_snapshot
 from litefs_django.backup.status_file import BackupStatus, StatusFile
 from litefs_django.backup.store import BackupStore, database_url
@@ -100,7 +100,8 @@ class Job:
         self._ended_at = 0.0  # time.monotonic() after the last step
         self._pause = 0.0  # seconds from then to the next step
 
-        # The record at the time when the mark was another node's. Only `answer_claim` uses it, in its own thread.
+        # The record at the time when the mark was another node's.
+        # Only `answer_takeover_request` uses it, in its own thread.
         self._superseded: Memory | None = None
 
     def advance(self, second: int, role: Role) -> Future[None] | None:
@@ -125,12 +126,12 @@ class Job:
             self._running = self._storing.submit(self._step)
         return self._running
 
-    def answer_claim(self, primary_id: Callable[[], str | None]) -> None:
+    def answer_takeover_request(self, primary_id: Callable[[], str | None]) -> None:
         """Call this on a replica. It uses the storage only until another node has taken over. Raise BackupError."""
         memory = self._record.memory
         if (memory.token or memory.next_token) and memory != self._superseded:
             store = BackupStore(self._url, mkdir=False)
-            is_own_mark = answer_claim(store, memory, primary_id)
+            is_own_mark = answer_takeover_request(store, memory, primary_id)
             if not is_own_mark:
                 self._superseded = memory
 

@@ -51,7 +51,7 @@ class StoredHeader(Header):
     """The header of a file in the backup.
 
     - `begin`: the time of the first transaction; 0 if it is unknown
-    - `term`: the number of the owner that has written the file
+    - `epoch`: the number of the owner that has written the file
     - `ends_second`: True if no transaction follows in the second of the last one
 
     The other fields are not stored. Only old_formats.py sets them to False.
@@ -62,7 +62,7 @@ class StoredHeader(Header):
     """
 
     begin: int = 0
-    term: int = 0
+    epoch: int = 0
     ends_second: bool = False
     is_begin_exact: bool = True
     has_checksum: bool = True
@@ -88,9 +88,9 @@ def parse_header(content: bytes) -> StoredHeader:
         raise FormatError(f"its page size is {page_size}")
     if any(content[_EXTENSION_AT : HEADER.size]) and content[: HEADER.size] != _with_crc(content[: HEADER.size - 4]):
         raise FormatError("the checksum of its header is wrong")
-    begin, term, ends_second = _EXTENSION.unpack_from(content, _EXTENSION_AT)
+    begin, epoch, ends_second = _EXTENSION.unpack_from(content, _EXTENSION_AT)
     fields = page_size, size, first, last, time, int.from_bytes(before), after
-    return StoredHeader(*fields, begin=begin, term=term, ends_second=ends_second)
+    return StoredHeader(*fields, begin=begin, epoch=epoch, ends_second=ends_second)
 
 
 def _with_crc(content: bytes) -> bytes:
@@ -114,7 +114,7 @@ def encode(header: StoredHeader, pages: Iterable[Page]) -> Iterator[bytes]:
         header.before.to_bytes(8) if is_chained else bytes(8),  # salts
         header.after,  # node id
     )
-    content = _with_crc(content[:_EXTENSION_AT] + _EXTENSION.pack(header.begin, header.term, header.ends_second))
+    content = _with_crc(content[:_EXTENSION_AT] + _EXTENSION.pack(header.begin, header.epoch, header.ends_second))
     yield content
     checksum = crc64.go_iso(content)
     offset = len(content)

@@ -4,7 +4,7 @@ A mark of format 2 has five fields, and no checksum:
 
     {"version": 1, "node": "web1", "cluster": "LFSC...", "token": "...", "proved_at": 1798160400.0, "proved": 40}
 
-Its files have zeros in the last 20 bytes of the header, as Litestream's own have. So their term is 0, and they belong
+Its files have zeros in the last 20 bytes of the header, as Litestream's own have. So their epoch is 0, and they belong
 to history 0. The mark of format 3 lacks only `site`. Any other missing field has the default of its dataclass.
 """
 
@@ -20,7 +20,7 @@ from litefs_django.backup.litestream_format import SECOND, StoredHeader
 def complete_mark(values: dict[str, Any], url: str) -> dict[str, Any]:
     """Return the JSON of the mark in the backup at `url`, in the present format. Raise KeyError if it is damaged."""
     if "crc" not in values:
-        if "term" in values:  # each format with terms has checksums
+        if "term" in values:  # each format with epochs has checksums
             raise KeyError("crc")
         values = values | {"start": None, "end": None, "takeovers": []}
     if values.get("site") is None:
@@ -32,7 +32,7 @@ def complete_mark(values: dict[str, Any], url: str) -> dict[str, Any]:
 
 def complete_header(header: StoredHeader, level: int) -> StoredHeader:
     """Return the header of a file of this level, in the present format."""
-    if header.term:
+    if header.epoch:
         return header
     # A file of level 0 has the transactions of one second.
     begin = header.time // SECOND * SECOND if level == 0 else header.begin

@@ -14,7 +14,7 @@ from typing import Any
 from litefs_django.backup.bucket import PART_SIZE, WRITE_INTERVAL
 from litefs_django.backup.errors import IS_MOUNTED, BackupError, Conflict, UnfinishedUpload
 from litefs_django.backup.litestream_format import StoredHeader
-from litefs_django.backup.records import HEARTBEAT, Mark, read_claim, read_mark, write_mark
+from litefs_django.backup.records import HEARTBEAT, Mark, read_mark, read_takeover_request, write_mark
 from litefs_django.backup.status_file import UNFINISHED_UPLOAD
 from litefs_django.backup.store import SNAPSHOTS, BackupStore
 from litefs_django.litefs.transaction_files import Page
@@ -22,7 +22,7 @@ from litefs_django.litefs.transaction_files import Page
 logger = logging.getLogger("litefs_django.backup")
 
 _CHECK_INTERVAL = 10.0  # seconds between two looks at the mark during an upload
-_CLAIM_LIFETIME = 3 * HEARTBEAT  # seconds; a rival renews its claim once in each HEARTBEAT
+_REQUEST_LIFETIME = 3 * HEARTBEAT  # seconds; a rival renews its request once in each HEARTBEAT
 _NEVER = -math.inf  # as the time of the last mark, this makes the heartbeat due
 
 
@@ -85,9 +85,9 @@ class Owner:
                 self._written_at = _NEVER
                 raise
         if was_due:
-            claim = read_claim(self.store)
-            if claim and claim.against == self.mark.token and abs(time.time() - claim.at) < _CLAIM_LIFETIME:
-                self.rival = claim.node
+            request = read_takeover_request(self.store)
+            if request and request.against == self.mark.token and abs(time.time() - request.at) < _REQUEST_LIFETIME:
+                self.rival = request.node
             else:
                 self.rival = None
 
@@ -107,7 +107,7 @@ class Owner:
     def write(self, level: int, header: StoredHeader, pages: Callable[[], Iterable[Page]], size: int) -> None:
         """Store a file. `size` is at least its size in bytes."""
         self.raise_if_stopped()
-        header = replace(header, term=self.mark.term)
+        header = replace(header, epoch=self.mark.term)
         if size < PART_SIZE:
             self.store.write(level, self.mark.history, header, pages(), size)
             return

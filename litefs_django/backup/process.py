@@ -68,7 +68,7 @@ def run(config: BackupConfig) -> int:
     Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
     jobs = _Jobs(config, cluster, peers, stop)
     if cluster.has_peers:
-        Loop("backup-consent", partial(jobs.answer_claims, peers), _CLUSTER_INTERVAL).start()
+        Loop("backup-consent", partial(jobs.answer_takeover_requests, peers), _CLUSTER_INTERVAL).start()
     thread = threading.Thread(target=jobs.run)
     thread.start()
     thread.join()
@@ -117,12 +117,12 @@ class _Jobs:
             with suppress(LiteFSError, OSError):  # the next owner stores what is left
                 finishing.result()
 
-    def answer_claims(self, peers: Peers) -> None:
+    def answer_takeover_requests(self, peers: Peers) -> None:
         cluster = self._shared.cluster
         for job in list(self._jobs.values()):
             if cluster.primary is not None and not self._shared.stop.is_set():
                 with suppress(LiteFSError):  # the primary reports a storage that fails
-                    job.answer_claim(partial(cluster.primary_id, peers))
+                    job.answer_takeover_request(partial(cluster.primary_id, peers))
 
     def _add_jobs(self) -> None:
         for name in os.listdir(self._config.data_path / "dbs"):

@@ -1,4 +1,4 @@
-"""The small JSON files in a backup: the owner's mark, the start of each history, and the claim of a refused node."""
+"""The small JSON files in a backup: the owner's mark, the start of each history, and a refused node's request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HEARTBEAT = 30.0  # seconds after which the owner writes its mark again
 SILENCE = 45.0  # seconds without a new mark after which the owner counts as gone
 
 _MARK = "litefs_django.json"
-_CLAIM = "litefs_django.claim.json"
+_TAKEOVER_REQUEST = "litefs_django.claim.json"
 _HISTORIES = "histories"
 _VERSION = 2  # of the mark
 
@@ -30,9 +30,9 @@ class End(NamedTuple):
 
 
 class Takeover(NamedTuple):
-    """At the Unix time `at`, the owner with this term has continued a history after the TXID `after`."""
+    """At the Unix time `at`, the owner with this epoch has continued a history after the TXID `after`."""
 
-    term: int
+    epoch: int
     after: int
     at: int
 
@@ -55,7 +55,7 @@ class Mark:
 
     - `token`: differs for each process
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
-    - `term`: grows with each takeover
+    - `term`: its epoch, which grows with each takeover; this name is stored
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
     - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node
     - `place`: identifies its DATA_PATH until the machine restarts
@@ -83,7 +83,7 @@ class Mark:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class TakeoverRequest:
     """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`.
 
     - `litefs_id`: the id of its LiteFS, if it asks the owner's node for consent
@@ -146,12 +146,12 @@ def _start_path(history: int) -> str:
     return f"{_HISTORIES}/{history:04x}.json"
 
 
-def read_claim(store: BackupStore) -> Claim | None:
+def read_takeover_request(store: BackupStore) -> TakeoverRequest | None:
     try:
-        return from_json(Claim, store.read_json(_CLAIM))
+        return from_json(TakeoverRequest, store.read_json(_TAKEOVER_REQUEST))
     except (DamagedBackup, TypeError):
         return None
 
 
-def write_claim(store: BackupStore, claim: Claim) -> None:
-    store.write_json(_CLAIM, asdict(claim))
+def write_takeover_request(store: BackupStore, request: TakeoverRequest) -> None:
+    store.write_json(_TAKEOVER_REQUEST, asdict(request))

@@ -2,7 +2,7 @@
 
 The rules keep out two kinds of nodes. An old disk image would make old data the backup's newest state. A copy of a
 running site would write beside the real owner. After a restart of all nodes, the owner's node has a part in the
-decision, too: `answer_claim` (DESIGN.md, "All nodes restart").
+decision, too: `answer_takeover_request` (DESIGN.md, "All nodes restart").
 """
 
 from __future__ import annotations
@@ -18,7 +18,15 @@ from litefs_django.backup.cluster_memory import ClusterMemory
 from litefs_django.backup.comparison import Comparison, LocalData
 from litefs_django.backup.errors import IS_MOUNTED, BackupError, Refused, Waiting
 from litefs_django.backup.node_record import Memory, NodeRecord, Permit
-from litefs_django.backup.records import HEARTBEAT, SILENCE, Claim, Mark, read_claim, read_mark, write_claim
+from litefs_django.backup.records import (
+    HEARTBEAT,
+    SILENCE,
+    Mark,
+    TakeoverRequest,
+    read_mark,
+    read_takeover_request,
+    write_takeover_request,
+)
 from litefs_django.backup.store import BackupStore
 from litefs_django.litefs.transaction_files import Header
 
@@ -46,8 +54,9 @@ class Safeguards:
         self._store = store
         self._cluster = cluster
         self._record = record
-        self._claimed_at = -math.inf
-        self._consents: dict[str, int] = {}  # by the owner's token; the next claim overwrites the answer in the storage
+        self._requested_at = -math.inf
+        # By the owner's token. The next request overwrites the answer in the storage.
+        self._consents: dict[str, int] = {}
         self._watch: _SilenceWatch | None = None
         self._seen_permit: Permit | None = None  # the one that the current check has read
 
@@ -56,9 +65,9 @@ class Safeguards:
         self._watch = None
 
     def interrupt(self) -> None:
-        """Call this while the node is not the primary: another node may then write the mark and the claim."""
+        """Call this while the node is not the primary: another node may then write the mark and the request."""
         self.end_watch()
-        self._claimed_at = -math.inf
+        self._requested_at = -math.inf
 
     def check_earlier_refusal(self, newest: Header) -> None:
         """Repeat a stored refusal, unless a permit, an election or consent can end it.
@@ -143,10 +152,10 @@ class Safeguards:
         """Return the last TXID that the owner can have stored, according to its disk. Refuse while that is unknown."""
         txid = self._record.memory.last_of(mark.token)
         if txid is None:  # the owner ran on another disk
-            claim = read_claim(self._store)
+            request = read_takeover_request(self._store)
             # An answer to another LiteFS does not show that the owner's disk is in this cluster.
-            if claim is not None and claim.consent is not None and claim.litefs_id in self._cluster.own_ids:
-                self._consents[claim.against] = claim.consent
+            if request is not None and request.consent is not None and request.litefs_id in self._cluster.own_ids:
+                self._consents[request.against] = request.consent
             txid = self._consents.get(mark.token)
         if txid is None:
             self._watch_owner(mark)  # so that both waits run at the same time
@@ -184,33 +193,36 @@ class Safeguards:
         permit = self._seen_permit
         if permit is not None and not permit.is_forced and permit == self._record.permit():
             self._record.revoke()
-        # The owner reports a claim as a copy of its database. Another cluster is no copy.
+        # The owner reports a takeover request as a copy of its database. Another cluster is no copy.
         if mark is not None and not self._cluster.is_other_cluster(mark):
-            self._claim(mark, needs_consent=needs_consent)
+            self._request_takeover(mark, needs_consent=needs_consent)
         message = f"{self._store.url} {reason}, so this node stores nothing."
         if mark is not None and needs_consent:
             message += f" After a restart of all nodes, the backup continues by itself once {mark.node} is back."
         raise Refused(f"{message} {_FIX}")
 
-    def _claim(self, mark: Mark, *, needs_consent: bool) -> None:
-        """Write the claim, at most once in each HEARTBEAT. The owner reads it at that interval."""
-        if time.monotonic() < self._claimed_at + HEARTBEAT:
+    def _request_takeover(self, mark: Mark, *, needs_consent: bool) -> None:
+        """Write the takeover request, at most once in each HEARTBEAT. The owner reads it at that interval."""
+        if time.monotonic() < self._requested_at + HEARTBEAT:
             return
         litefs_id = self._cluster.own_id if needs_consent else ""
-        with suppress(BackupError):  # the refusal holds without a claim, and the next one tries again
-            write_claim(self._store, Claim(self._cluster.name, mark.token, time.time(), litefs_id))
-            self._claimed_at = time.monotonic()
+        with suppress(BackupError):  # the refusal holds without a request, and the next one tries again
+            write_takeover_request(self._store, TakeoverRequest(self._cluster.name, mark.token, time.time(), litefs_id))
+            self._requested_at = time.monotonic()
 
 
-def answer_claim(store: BackupStore, memory: Memory, primary_id: Callable[[], str | None]) -> bool:
-    """Answer a claim of the LiteFS that this node follows. Return False if the mark is another's. Raise BackupError."""
+def answer_takeover_request(store: BackupStore, memory: Memory, primary_id: Callable[[], str | None]) -> bool:
+    """Answer the request of the LiteFS that this node follows. Raise BackupError.
+
+    Return False if the mark is another node's.
+    """
     mark = read_mark(store)
     last = memory.last_of(mark.token) if mark else None
     if mark is None or last is None:
         return False
-    claim = read_claim(store)
-    if claim and claim.against == mark.token and claim.consent is None and claim.litefs_id == primary_id():
-        write_claim(store, replace(claim, consent=last))
+    request = read_takeover_request(store)
+    if request and request.against == mark.token and request.consent is None and request.litefs_id == primary_id():
+        write_takeover_request(store, replace(request, consent=last))
     return True
 
 

@@ -128,16 +128,16 @@ class Successor:
         former = catalog.mark or Mark(node="", cluster=None, token="")
         if former.uploading_at is not None:
             logger.warning("%s: %s.", self._store.url, UNFINISHED_UPLOAD)
-        # The term has to grow even if the former mark is lost.
-        terms = [former.term, *(takeover.term for takeover in found.history.takeovers)]
-        terms.append(found.last_file.term if found.last_file else 0)
+        # The epoch has to grow even if the former mark is lost.
+        epochs = [former.term, *(takeover.epoch for takeover in found.history.takeovers)]
+        epochs.append(found.last_file.epoch if found.last_file else 0)
         return Mark(
             node=cluster.name,
             cluster=cluster.cluster,
             token=cluster.token,
             proved_at=former.proved_at,
             proved=former.proved,
-            term=max(terms) + 1,
+            term=max(epochs) + 1,
             nodes=cluster.nodes,
             place=cluster.place,
             site=cluster.site,
@@ -188,7 +188,7 @@ class LateFiles:
     def move_all(self) -> None:
         mark = self._owner.mark
         # The first owner of an empty backup has had no predecessor.
-        takeovers = [takeover for takeover in mark.takeovers if takeover.term > 1 or takeover.after]
+        takeovers = [takeover for takeover in mark.takeovers if takeover.epoch > 1 or takeover.after]
         if self._is_over or not takeovers:
             return
         is_last_time = time.monotonic() > self._deadline
@@ -210,7 +210,7 @@ class LateFiles:
         self._owner.check()
         if local_checksum(LtxFiles(self._backup.ltx), file.last) != header.after:
             logger.warning("%s: moving %s to lost: the cluster does not have its transactions", self._store.url, file)
-            replaced_at = min(takeover.at for takeover in mark.takeovers if takeover.term > header.term)
+            replaced_at = min(takeover.at for takeover in mark.takeovers if takeover.epoch > header.epoch)
             self._store.copy_to_lost(file, replaced_at)
         self._store.remove(file)
         if file.level != 0:

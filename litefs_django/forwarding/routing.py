@@ -1,4 +1,4 @@
-"""Decides before the view runs where it may run, and how often: by the method, the settings and the view's marks."""
+"""Decides before the view runs where it may run, and how often: by the method, the settings and the view's flags."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ V = TypeVar("V")
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
-# The marks: attributes that @writes and @reads set on a view, and that this app's views for uploads have.
+# The flags: attributes that @writes and @reads set on a view, and that this app's views for uploads have.
 WRITES = "litefs_writes"
 READS = "litefs_reads"
 _SERVES_UPLOADS = "litefs_serves_uploads"
@@ -36,7 +36,7 @@ _CREDENTIALS = re.compile(
     r"|(?:HTTP_)?(?:X_)?(?:REMOTE|FORWARDED)_(?:USER|EMAIL)"
 )
 
-# Marks that any view has. The middleware resolves URLs only if there are some.
+# Flags that any view has. The middleware resolves URLs only if there are some.
 _in_use: set[str] = set()
 
 
@@ -47,32 +47,32 @@ class Route(NamedTuple):
     may_run_on_replica: bool = False
 
 
-def mark_view(view: Any, mark: str) -> None:
-    setattr(view, mark, True)
-    _in_use.add(mark)
+def set_flag(view: Any, flag: str) -> None:
+    setattr(view, flag, True)
+    _in_use.add(flag)
 
 
 def serves_uploads(view: V) -> V:
     """Let replicas run this view of ours for a request without a login."""
-    mark_view(view, _SERVES_UPLOADS)
+    set_flag(view, _SERVES_UPLOADS)
     return view
 
 
-def is_marked(view: object, mark: str) -> bool:
+def has_flag(view: object, flag: str) -> bool:
     # Django stores a view's class in `view_class`, and REST framework in `cls`.
     candidates = [view, getattr(view, "view_class", None), getattr(view, "cls", None)]
-    return any(getattr(candidate, mark, False) for candidate in candidates)
+    return any(getattr(candidate, flag, False) for candidate in candidates)
 
 
 def find_route(request: HttpRequest, reads: Sequence[str], writes: Sequence[str]) -> Route:
     """Return the rules for a request. `reads` and `writes` are the paths in LITEFS["READS"] and LITEFS["WRITES"]."""
-    # Importing the views sets their marks.
+    # Importing the views sets their flags.
     _ = get_resolver().url_patterns
     view = _find_view(request) if READS in _in_use or WRITES in _in_use else None
     is_safe = request.method in SAFE_METHODS
-    if is_marked(view, WRITES) or _matches(writes, request):
+    if has_flag(view, WRITES) or _matches(writes, request):
         return Route(starts_once=True)
-    is_read = is_marked(view, READS) or (is_safe and _matches(reads, request))
+    is_read = has_flag(view, READS) or (is_safe and _matches(reads, request))
     return Route(starts_once=not is_safe, may_run_on_replica=is_read and not _saves_session(request))
 
 
@@ -98,7 +98,7 @@ def is_static(request: HttpRequest) -> bool:
 def _is_upload(request: HttpRequest) -> bool:
     if _SERVES_UPLOADS not in _in_use:
         return False
-    return is_marked(_find_view(request), _SERVES_UPLOADS) and not _has_credentials(request)
+    return has_flag(_find_view(request), _SERVES_UPLOADS) and not _has_credentials(request)
 
 
 def _has_static_file(name: str) -> bool:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 
-EVENT_MARK = "EVENT "
+EVENT_PREFIX = "EVENT "
 # As `extra`, makes an INFO record an event of the status. Warnings and errors always are.
-AS_EVENT = {"mark": EVENT_MARK}
+AS_EVENT = {"mark": EVENT_PREFIX}
 
 
 class LevelFormatter(logging.Formatter):
     """Prefixes each line of a record with its level, including the lines of a traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
-        mark = getattr(record, "mark", "")
-        return "\n".join(f"{record.levelname} {mark}{line}" for line in super().format(record).splitlines())
+        prefix = getattr(record, "mark", "")
+        return "\n".join(f"{record.levelname} {prefix}{line}" for line in super().format(record).splitlines())

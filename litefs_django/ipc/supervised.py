@@ -1,4 +1,4 @@
-"""The mark of the processes that litefs_run starts in order to serve: the restore, the migrations and the server."""
+"""The flag of the processes that litefs_run starts in order to serve: the restore, the migrations and the server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def is_supervised() -> bool:
 
 @contextmanager
 def pretending() -> Iterator[None]:
-    """Set the mark during the block. The supervisor and its workers must not inherit it."""
+    """Set the flag during the block. The supervisor and its workers must not inherit it."""
     was_set = is_supervised()
     os.environ.setdefault(VARIABLE, "1")
     try:

@@ -58,7 +58,7 @@ _PERIOD = 1.0  # seconds for one measurement of a request's load
 _REVIEWS_PER_PERIOD = 10
 
 _START_PAUSE = 0.002  # seconds before each start by the dispatcher, in which the main thread accepts connections
-_BACKLOG_INTERVAL = 0.02  # seconds between two checks for a backlog while the worker keeps up
+_PENDING_CHECK_INTERVAL = 0.02  # seconds between two checks for pending connections while the worker keeps up
 _CHEAP_COST = 0.005  # seconds of CPU time for a request, below which a view is cheap
 _AVERAGE_WEIGHT = 0.25  # of the newest request, in the moving averages of a view
 _PROCESSORS = count_processors()
@@ -70,19 +70,21 @@ class Gate:
     - `threads`: the usual number of active requests. If it is 1, the site may not be thread-safe.
     - `max_waiting`: the number of requests in all queues
     - `max_transfers`: the number of other open requests, such as uploads and downloads
-    - `has_backlog`: returns True while connections wait in the kernel for the worker to accept them
+    - `has_pending_connections`: returns True while connections wait in the kernel for the worker to accept them
 
     Any thread may call the public methods. When a request arrives or ends, the calling thread starts at most one
     request. A background thread, the *dispatcher*, starts any further ones, and does all that depends on the time.
     """
 
-    def __init__(self, threads: int, max_waiting: int, max_transfers: int, has_backlog: Callable[[], bool]) -> None:
+    def __init__(
+        self, threads: int, max_waiting: int, max_transfers: int, has_pending_connections: Callable[[], bool]
+    ) -> None:
         self.threads = threads
         # The time at which the last response began. The watchdog uses it to detect a worker that hangs.
         self.last_response = 0.0
         self._max_waiting = max_waiting
         self._max_transfers = max_transfers
-        self._has_backlog = has_backlog
+        self._has_pending_connections = has_pending_connections
 
         # Change this group only with the lock. Never call `Ticket.decide` with it, because that may call `close`.
         self._lock = threading.Lock()
@@ -100,7 +102,7 @@ class Gate:
         self._seconds_by_view = Counter[str]()
 
         # These need no lock: an outdated value only moves a start or a refusal by a moment.
-        self._next_backlog_check = 0.0
+        self._next_pending_check = 0.0
         self._next_review = 0.0
         self._is_refusing = False
         self._refuse_all_at = inf
@@ -287,7 +289,7 @@ class Gate:
             if not self._turns or self._pace.must_wait(time.monotonic()):
                 return False
         # The check is a system call, which gives up the GIL. With the lock, it would make all other threads wait.
-        is_behind = self._is_refusing or self._check_backlog()
+        is_behind = self._is_refusing or self._check_pending_connections()
         with self._lock:
             ticket = self._find_next(is_behind=is_behind)
             if ticket is None:
@@ -300,18 +302,18 @@ class Gate:
         ticket.decide(True)
         return can_start_more
 
-    def _check_backlog(self) -> bool:
+    def _check_pending_connections(self) -> bool:
         """Return True if connections wait in the kernel. Save the system call where it would change little."""
-        # A backlog only holds back views with active requests.
+        # Pending connections only hold back views with active requests.
         if not self._capacity.active:
             return False
         now = time.monotonic()
         # If only the request that is about to start waits, a sample now and then is enough.
-        if self._waiting_count == 1 and now < self._next_backlog_check:
+        if self._waiting_count == 1 and now < self._next_pending_check:
             return False
-        has_backlog = self._has_backlog()
-        self._next_backlog_check = now if has_backlog else now + _BACKLOG_INTERVAL
-        return has_backlog
+        are_pending = self._has_pending_connections()
+        self._next_pending_check = now if are_pending else now + _PENDING_CHECK_INTERVAL
+        return are_pending
 
     def _review(self) -> None:
         """Refuse the requests that have timed out, and measure the running ones. Only the dispatcher calls this."""

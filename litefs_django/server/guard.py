@@ -23,9 +23,9 @@ from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.monitoring.endpoints import is_endpoint
 from litefs_django.server.admission import PATIENCE, Gate
+from litefs_django.server.buffers import Upload, parse_start
 from litefs_django.server.request_head import Head
 from litefs_django.server.routes import PROBE, find_view
-from litefs_django.server.spool import Upload, parse_start
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
 
@@ -59,7 +59,7 @@ class Guard:
         self._listeners = [listener.fileno() for listener in worker.sockets]
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
-        self.gate = Gate(threads, self.max_waiting, transfers, self._has_backlog)
+        self.gate = Gate(threads, self.max_waiting, transfers, self._has_pending_connections)
         self._refusals: dict[tuple[ErrorPage, str], RefusalResponse] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
@@ -138,7 +138,7 @@ class Guard:
         left = start + _MAX_HOLD - time.time()
         return time.monotonic() + left if left > PATIENCE else 0.0
 
-    def _has_backlog(self) -> bool:
+    def _has_pending_connections(self) -> bool:
         """Return True if connections wait in the kernel, and this worker would accept them."""
         if not self._worker.is_accepting():
             return False

@@ -54,7 +54,7 @@ def _find_view(kind: str, path: str, is_asgi: bool) -> View:
     if found is None:
         return View(f"{kind} (no view)", is_asgi)  # another application may be mounted beside Django
     route, pattern = found
-    only_reads = routing.is_marked(pattern.callback, routing.READS)
+    only_reads = routing.has_flag(pattern.callback, routing.READS)
     is_async = is_asgi and iscoroutinefunction(pattern.callback)
     return View(f"{kind} {route} ({pattern.lookup_str})", is_async, only_reads)
 

@@ -14,9 +14,9 @@ from typing import Any
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.server.admission import PATIENCE
+from litefs_django.server.buffers import BLOCK, Upload
 from litefs_django.server.guard import LINGER, UPLOAD_TIMEOUT, Guard, record_wait
 from litefs_django.server.request_head import WAITED, Head
-from litefs_django.server.spool import BLOCK, Upload
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_response import Response

@@ -14,9 +14,9 @@ from django.db import connections
 
 from litefs_django.forwarding.waiting import parking
 from litefs_django.server.admission import Gate
+from litefs_django.server.buffers import BLOCK, ResponseBuffer
 from litefs_django.server.guard import is_event_stream
 from litefs_django.server.reuse import ReusableSocket
-from litefs_django.server.spool import BLOCK, Backlog
 from litefs_django.server.ticket import Ticket
 from litefs_django.system.threads import run_in_thread
 
@@ -168,17 +168,17 @@ class _Sender:
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self._write = write
-        self._backlog = Backlog()
+        self._buffer = ResponseBuffer()
         self._has_ended = False  # the site adds no more data
         self._has_stopped = False  # the thread sends no more data
         self._changed = threading.Condition(threading.Lock())
         self.sent = run_in_thread(self._send)
 
     def add(self, data: bytes | memoryview, on_full: Callable[[], None]) -> None:
-        """Add data to the backlog, and wait while that is full. Raise the error of `write`."""
+        """Add data to the buffer, and wait while that is full. Raise the error of `write`."""
         with self._changed:
             while not self._has_stopped:
-                data = self._backlog.write(data)
+                data = self._buffer.write(data)
                 self._changed.notify()
                 if not data:
                     return
@@ -198,11 +198,11 @@ class _Sender:
         finally:
             with self._changed:
                 self._has_stopped = True
-                self._backlog.close()
+                self._buffer.close()
                 self._changed.notify()
 
     def _take(self) -> bytes:
         with self._changed:
-            self._changed.wait_for(lambda: self._backlog.size or self._has_ended)
+            self._changed.wait_for(lambda: self._buffer.size or self._has_ended)
             self._changed.notify()  # `add` continues only after this block, when there is room
-            return self._backlog.read()
+            return self._buffer.read()

@@ -89,7 +89,7 @@ FAULTS = [
     ),
     Fault(
         "the signature of a forwarded request is not checked",
-        "hmac.compare_digest(mac, _mac(key, claims, parts))",
+        "hmac.compare_digest(mac, _mac(key, payload, parts))",
         "True",
         "signing",
     ),

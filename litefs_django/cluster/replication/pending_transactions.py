@@ -15,9 +15,9 @@ from litefs_django.litefs.positions import Position, Positions, RecentPositions
 # A new transaction restarts a wait of this age, because an event may have been missed. It equals _CYCLE, so that the
 # restart does not make long pauses more frequent.
 _MAX_WAIT_NS = 10_000_000_000
-# Any applied transaction restarts a wait of this age, so that the next long pause for a backlog comes after _PATIENCE,
-# and not after _CYCLE. It lies near the end of the first long pause (_PATIENCE + _LONG_PAUSE).
-_BACKLOG_NS = 3_000_000_000
+# Any applied transaction restarts a wait of this age, so that the next long pause for further ones comes after
+# _PATIENCE, and not after _CYCLE. It lies near the end of the first long pause (_PATIENCE + _LONG_PAUSE).
+_CATCHING_UP_NS = 3_000_000_000
 # A promptly applied transaction restarts a wait of this age. It must be below _PATIENCE, or steady writes would cause
 # a long pause of all reads.
 _STEADY_NS = 800_000_000
@@ -171,6 +171,6 @@ class PendingTransactions:
             # Under steady writes, some transaction is always waiting, although LiteFS keeps up.
             arrived_at = self._arrivals.pop((database, txid), None)
             is_prompt = arrived_at is not None and boottime_ns() < arrived_at + _PROMPT_NS
-            if self._is_older(_STEADY_NS if is_prompt else _BACKLOG_NS):
+            if self._is_older(_STEADY_NS if is_prompt else _CATCHING_UP_NS):
                 self._since = 0
             self._update()

@@ -57,11 +57,11 @@ def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
     highest = max((last_ids.get(table, 0) for table in newer_tables - copied_tables), default=0)
     if highest:
         sequences.advance(target, dict.fromkeys(copied_tables - newer_tables, highest))
-    first_rows.mark(target, new_tables)
+    first_rows.record_next_ids(target, new_tables)
 
 
 def _carry_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
-    upload_names.mark(target, upload_names.read(source))
+    upload_names.add_markers(target, upload_names.read(source))
 
 
 def _carry_shared_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:

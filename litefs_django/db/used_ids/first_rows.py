@@ -46,7 +46,7 @@ def find_new(cursor: Any) -> dict[str, int]:
     return dict.fromkeys(sequences.counting_tables(cursor) - last_ids.keys(), 1) | _find_marked(last_ids)
 
 
-def mark(cursor: Any, next_ids: Mapping[str, int]) -> None:
+def record_next_ids(cursor: Any, next_ids: Mapping[str, int]) -> None:
     """Record the next ids for migrations, as returned by `find_new`. Raise the sequences first."""
     last_ids = sequences.read(cursor)
     for table in next_ids.keys() & last_ids.keys():

@@ -116,5 +116,5 @@ def remember_dropped(execute: Callable[..., Any], sql: Any, params: Any, many: b
         remaining = sequences.read(cursor)
         sequences.advance(cursor, {table: last for table, last in last_ids.items() if table not in remaining})
         if names:
-            upload_names.mark(cursor, names)
+            upload_names.add_markers(cursor, names)
     return result

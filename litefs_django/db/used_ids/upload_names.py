@@ -44,7 +44,7 @@ def read(cursor: Any) -> set[str]:
     return names
 
 
-def mark(cursor: Any, names: Set[str]) -> None:
+def add_markers(cursor: Any, names: Set[str]) -> None:
     """Add a marker for each of these names that the database lacks."""
     markers = {name if name.startswith(DELETED) else marker(name) for name in names - read(cursor)}
     if markers:

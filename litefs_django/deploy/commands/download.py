@@ -45,22 +45,22 @@ def download_for_development(cluster: Cluster, console: Console, project: Path) 
     present = [str(path) for path in databases.values() if os.path.lexists(path)]
     if present:
         console.confirm(f"Replace {' and '.join(present)} with the site's data, and keep a copy")
-    mark = f"before-{datetime.now().astimezone():%Y%m%d-%H%M%S}"
+    label = f"before-{datetime.now().astimezone():%Y%m%d-%H%M%S}"
     with tempfile.TemporaryDirectory(prefix=".download-", dir=project) as name:
         files = Path(name, "files")
         names = _fetch(cluster, console, files)
-        _replace_databases(console, files, names, mark)
-        _merge(console, files / "media", uploads, mark)
+        _replace_databases(console, files, names, label)
+        _merge(console, files / "media", uploads, label)
         # Only the directories that this computer names: the site's user can put anything beside them.
         for directory in (*cluster.deploy.directories, *cluster.deploy.shared_directories):
             target = project / directory
-            _merge(console, files / "directories" / os.path.relpath(target, root), target, mark)
+            _merge(console, files / "directories" / os.path.relpath(target, root), target, label)
 
 
-def _replace_databases(console: Console, files: Path, names: Mapping[str, str], mark: str) -> None:
+def _replace_databases(console: Console, files: Path, names: Mapping[str, str], label: str) -> None:
     databases = local_databases()
     for alias in sorted(names.keys() & databases.keys()):
-        kept = _put(files / names[alias], databases[alias], mark, SQLITE_SUFFIXES)
+        kept = _put(files / names[alias], databases[alias], label, SQLITE_SUFFIXES)
         message = f"Wrote {databases[alias]}."
         if kept:
             message += f" The old one is {kept.name}."
@@ -70,8 +70,8 @@ def _replace_databases(console: Console, files: Path, names: Mapping[str, str], 
         console.note(f"Warning: these settings lack {unknown}. For all data, use `litefs_deploy download DIRECTORY`.")
 
 
-def _merge(console: Console, source: Path, target: Path | None, mark: str) -> None:
-    """Move the files below `source` into `target`. A different file of the same name gets `mark` in its name."""
+def _merge(console: Console, source: Path, target: Path | None, label: str) -> None:
+    """Move the files below `source` into `target`. A different file of the same name gets `label` in its name."""
     paths = [path for path in source.rglob("*") if path.is_symlink() or path.is_file()]
     if not paths:
         return
@@ -86,11 +86,11 @@ def _merge(console: Console, source: Path, target: Path | None, mark: str) -> No
         if path in outer or not _is_inside(place.parent, target):
             console.note(f"Warning: {str(place)!r} was left out, because a link leads out of {target}.")
             paths.remove(path)
-        elif _put(path, place, mark):
+        elif _put(path, place, label):
             differing += 1
     message = f"Wrote {len(paths)} file{pluralize(len(paths))} below {target}."
     if differing:
-        message += f" {differing} had other content, which is kept with {mark} in their names."
+        message += f" {differing} had other content, which is kept with {label} in their names."
     console.note(message)
 
 
@@ -183,15 +183,15 @@ def _is_same(first: Path, second: Path) -> bool:
     return filecmp.cmp(first, second, shallow=False)
 
 
-def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) -> Path | None:
-    """Move a file to `target`. Return the new name of a different file that was there, which includes `mark`.
+def _put(source: Path, target: Path, label: str, suffixes: tuple[str, ...] = ()) -> Path | None:
+    """Move a file to `target`. Return the new name of a different file that was there, which includes `label`.
 
     For a database, `suffixes` are those of its journals. It is always kept, together with them.
     """
     kept = None
     target.parent.mkdir(parents=True, exist_ok=True)
     if os.path.lexists(target) and (suffixes or not _is_same(source, target)):
-        kept = target.with_name(f"{target.stem}.{mark}{target.suffix}")
+        kept = target.with_name(f"{target.stem}.{label}{target.suffix}")
         if os.path.lexists(kept):
             raise DeployError(
                 f"These settings use {target} for two of the site's files. Your own file is now {kept.name}. "
@@ -199,7 +199,7 @@ def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) 
             )
         os.rename(target, kept)
     # A journal must go even if its database is missing. SQLite would apply it to the new one.
-    new_name = kept or f"{target}.{mark}"
+    new_name = kept or f"{target}.{label}"
     for suffix in suffixes:
         if os.path.lexists(f"{target}{suffix}"):
             os.rename(f"{target}{suffix}", f"{new_name}{suffix}")

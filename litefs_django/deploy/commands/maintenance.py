@@ -158,7 +158,7 @@ def change_secret(cluster: Cluster, console: Console, /, **options: object) -> N
     secret = begun or secrets.token_hex(32)
 
     def use(machine: Machine) -> None:
-        # This replaces the whole file, so it needs each variable that `installing.claim_machines` writes.
+        # This replaces the whole file, so it needs each variable that `installing.enroll_machines` writes.
         variables = {"NODE": machine.name, "SECRET_KEY": machine.facts.secret_key, "LITEFS_SECRET": secret}
         machine.change("write_secrets", data=as_shell(variables).encode())
         if not machine.is_witness:

@@ -272,7 +272,7 @@ class _Removal:
         cluster.restrict_to(self._remaining)
         with self._console.step("Checking the remaining machines"):
             preflight.check_machines(cluster)
-        installing.claim_machines(cluster, installing.cluster_secrets(cluster), set(self._nodes) - set(remaining))
+        installing.enroll_machines(cluster, installing.cluster_secrets(cluster), set(self._nodes) - set(remaining))
         directory = self._deployment.temporary
         release = installing.install_stored(cluster, self._console, self._history.deployed, directory, remaining)
         self._dns.update_machines(release)

@@ -38,7 +38,7 @@ def replace_machines(deployment: Deployment, /, *, names: Sequence[str], **optio
                 console.note(f"Warning: {machine} is not a new machine. Check its address in MACHINES.")
         console.note(f"The site keeps release {history.deployed}, with its code and its secrets.")
 
-        installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+        installing.enroll_machines(cluster, installing.cluster_secrets(cluster))
         release = installing.install_stored(cluster, console, history.deployed, deployment.temporary)
         dns = DnsSetup(cluster, console, deployment.project)
         dns.update_machines(release)
@@ -67,7 +67,7 @@ def catch_up(deployment: Deployment, machine: Machine) -> Release:
         preflight.check_owner(cluster, other)  # one that was locked out must not get the new secret
     has_dns = any(other.facts.has_dns for other in cluster.machines if not cluster.is_outdated(other))
 
-    installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+    installing.enroll_machines(cluster, installing.cluster_secrets(cluster))
     installing.install_stored(cluster, console, release.id, deployment.temporary)
     if has_dns:
         DnsSetup(cluster, console, deployment.project).update_machines(release)

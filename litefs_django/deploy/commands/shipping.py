@@ -69,7 +69,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
             check_unlisted(deployment.console, clearance.deployed_release, release)
-        installing.claim_machines(cluster, secrets)
+        installing.enroll_machines(cluster, secrets)
         backup = redacted(deployment.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
         rollout = Rollout(
             cluster=cluster,

@@ -57,7 +57,7 @@ class Facts:
     has_failed_update: bool = False  # the last automatic update has failed
     has_old_caddy: bool = False  # it has served a site, and its Caddy is older than 2.11
 
-    node: str = ""  # its name, once a deploy has claimed it
+    node: str = ""  # its name, once a deploy has enrolled it
     secret_key: str = field(default="", repr=False)
     litefs_secret: str = field(default="", repr=False)
     next_secret: str = field(default="", repr=False)

@@ -221,9 +221,9 @@ def check_owner(cluster: Cluster, machine: Machine) -> None:
 
 def _find_reference(cluster: Cluster) -> Machine | None:
     """Return a machine of the last deploy, with the most common secret: a change of it may have locked one out."""
-    claimed = [machine for machine in cluster.machines if machine.facts.node]
-    counts = Counter(machine.facts.litefs_secret for machine in claimed)
-    return max(claimed, key=lambda node: (node.facts.generation, counts[node.facts.litefs_secret]), default=None)
+    enrolled = [machine for machine in cluster.machines if machine.facts.node]
+    counts = Counter(machine.facts.litefs_secret for machine in enrolled)
+    return max(enrolled, key=lambda node: (node.facts.generation, counts[node.facts.litefs_secret]), default=None)
 
 
 def _check_ports(machine: Machine) -> None:

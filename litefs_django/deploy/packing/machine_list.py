@@ -68,8 +68,8 @@ def _without_peers(caddyfile: str, names: Collection[str]) -> str:
 def without_machines(text: str, names: Collection[str]) -> str:
     """Return the settings without these machines. The other lines keep their layout. Raise DeployError."""
     # ast counts bytes, and does not count a byte order mark.
-    mark = _BYTE_ORDER_MARK if text.startswith(_BYTE_ORDER_MARK) else ""
-    code = text.removeprefix(mark)
+    bom = _BYTE_ORDER_MARK if text.startswith(_BYTE_ORDER_MARK) else ""
+    code = text.removeprefix(bom)
     module = ast.parse(code)
     source = code.encode()
     line_starts = [0, *accumulate(len(line) for line in source.splitlines(keepends=True))]
@@ -97,7 +97,7 @@ def without_machines(text: str, names: Collection[str]) -> str:
             f"Removing {', '.join(names)} would make the settings invalid. Write each machine's entry and its "
             "comma on one line, and deploy first."
         ) from None
-    return mark + source.decode()
+    return bom + source.decode()
 
 
 def _cut(source: bytes, start: int, end: int) -> bytes:

@@ -34,18 +34,18 @@ def cluster_secrets(cluster: Cluster) -> dict[str, str]:
     return {name: value or secrets.token_hex(32) for name, value in found.items()}
 
 
-def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collection[str] = ()) -> None:
+def enroll_machines(cluster: Cluster, variables: dict[str, str], removed: Collection[str] = ()) -> None:
     """Give each machine its name, the cluster's secrets, the addresses of the others, and those that are retired."""
     known = known_addresses(cluster)
     generation = cluster.newest.facts.generation if cluster.newest else 0
     addresses = known | {machine.name: machine.address for machine in cluster.machines}
-    unclaimed = [machine for machine in cluster.machines if not machine.facts.node]
-    replaced = [machine.name for machine in unclaimed if known.get(machine.name) != machine.address]
+    unenrolled = [machine for machine in cluster.machines if not machine.facts.node]
+    replaced = [machine.name for machine in unenrolled if known.get(machine.name) != machine.address]
     leaving = {Retired(name, known[name], generation) for name in (*removed, *replaced) if name in known}
     retired = sorted(cluster.retired | leaving, key=Retired.as_word)
     retired_words = " ".join(entry.as_word() for entry in retired)
 
-    def claim(machine: Machine) -> None:
+    def enroll(machine: Machine) -> None:
         own = addresses | {machine.name: "127.0.0.1"}
         # Until `abandon-lost` is complete, it looks for the lost machines.
         nodes = own if cluster.is_abandoning else cluster.deploy.machines
@@ -54,7 +54,7 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
         machine.change("claim", " ".join(cluster.deploy.domains), hosts, retired_words, data=data)
         machine.facts = replace(machine.facts, retired=retired)
 
-    cluster.each(claim)
+    cluster.each(enroll)
 
 
 def can_run(cluster: Cluster, id: str, nodes: Collection[str]) -> bool:

@@ -64,7 +64,7 @@ class FailedDeploy(NamedTuple):
 def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_secrets: bool) -> None:
     """Finish an interrupted rollback, undo a deploy that has not served, or return to the release before."""
     if cluster.newest is not None:
-        installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+        installing.enroll_machines(cluster, installing.cluster_secrets(cluster))
     history = History(cluster)
     last = history.last
     links = choose_links(cluster, history)

@@ -254,18 +254,18 @@ class ResponseBody(Iterator[bytes]):
         except BaseException:
             self.close()
             raise
-        if self._decoder.is_complete and self._claim():
+        if self._decoder.is_complete and self._begin_release():
             self._release(True)
         return part
 
     def close(self) -> None:
         """Close the connection. Thread-safe: it ends a read in another thread."""
-        if self._claim():
+        if self._begin_release():
             with suppress(OSError):  # the connection is already closed
                 self._sock.shutdown(socket.SHUT_RDWR)
             self._release(False)
 
-    def _claim(self) -> bool:
+    def _begin_release(self) -> bool:
         """Return True only once, so that no thread closes a connection that is back in the pool."""
         with self._lock:
             is_first = not self._is_released

@@ -106,9 +106,9 @@ class Signer:
 
     def sign(self, hop: Hop, parts: SignedParts) -> str:
         """Return the value of HOP."""
-        claims = json.dumps([getattr(hop, name) for name in Hop.__slots__]).encode()
-        mac = _mac(self._hop_keys[0], claims, parts)
-        return f"{_encode(claims)}.{_encode(mac)}"
+        payload = json.dumps([getattr(hop, name) for name in Hop.__slots__]).encode()
+        mac = _mac(self._hop_keys[0], payload, parts)
+        return f"{_encode(payload)}.{_encode(mac)}"
 
     def verify(self, value: str, parts: SignedParts) -> Hop:
         """Return the hop that a value of HOP contains. Raise SignatureError.
@@ -117,10 +117,10 @@ class Signer:
         """
         if len(value) > _MAX_LENGTH:
             raise SignatureError("the signature is too long")
-        claims, mac = _split(value, "the signature")
-        if not any(hmac.compare_digest(mac, _mac(key, claims, parts)) for key in self._hop_keys):
+        payload, mac = _split(value, "the signature")
+        if not any(hmac.compare_digest(mac, _mac(key, payload, parts)) for key in self._hop_keys):
             raise SignatureError("the signature does not match the request")
-        return _as_hop(claims)
+        return _as_hop(payload)
 
     def read(self, value: str) -> Hop:
         """Return the hop without verification. Call this only after `verify` or `decrypt` has accepted the value."""
@@ -157,8 +157,8 @@ class Signer:
         raise SignatureError("the encrypted data does not match the signature")
 
 
-def _as_hop(claims: bytes) -> Hop:
-    return Hop(**dict(zip(Hop.__slots__, json.loads(claims.decode()), strict=True)))
+def _as_hop(payload: bytes) -> Hop:
+    return Hop(**dict(zip(Hop.__slots__, json.loads(payload.decode()), strict=True)))
 
 
 def _split(value: str, what: str) -> tuple[bytes, bytes]:
@@ -180,10 +180,10 @@ def get_signer(secrets: tuple[str, ...]) -> Signer:
     return Signer(secrets)
 
 
-def _mac(key: bytes, claims: bytes, parts: SignedParts) -> bytes:
+def _mac(key: bytes, payload: bytes, parts: SignedParts) -> bytes:
     # JSON delimits the parts, so that characters cannot move from one to the next.
     covered = json.dumps([parts.method, parts.target, parts.host, parts.headers]).encode()
-    return _mac_of(key, claims + b"\n" + covered)
+    return _mac_of(key, payload + b"\n" + covered)
 
 
 def _mac_of(key: bytes, message: bytes) -> bytes:

@@ -214,7 +214,7 @@ class Switchover:
     def _complete_grant(self) -> Iterator[None]:
         """Let the last commits return, and the responses that may have read them (SYNCHRONOUS_MODE).
 
-        Mark the grant as complete: once the lease is gone, only this mark shows that another node has the commits.
+        Mark the grant as complete: once the lease is gone, only this flag shows that another node has the commits.
         """
         if not self._wait_for_acknowledgements():
             yield

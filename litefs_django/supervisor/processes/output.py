@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 
-from litefs_django.ipc.log_format import EVENT_MARK, LevelFormatter
+from litefs_django.ipc.log_format import EVENT_PREFIX, LevelFormatter
 from litefs_django.supervisor.processes.routine_lines import RoutineLines
 from litefs_django.supervisor.processes.stderr_buffer import StderrBuffer
 from litefs_django.system.threads import Loop
@@ -110,8 +110,8 @@ class Output:
             level = self._litefs_lines.classify(text, time.monotonic())
             if level == "DEBUG" and not self._shows_routine:
                 return b""
-        if name in _EVENT_SOURCES and text.startswith(EVENT_MARK):
-            text = text.removeprefix(EVENT_MARK)
+        if name in _EVENT_SOURCES and text.startswith(EVENT_PREFIX):
+            text = text.removeprefix(EVENT_PREFIX)
             self.events.append((now, text[:_MAX_EVENT]))
         elif name in _EVENT_SOURCES and level not in ("DEBUG", "INFO"):
             self._add_warning(now, text[:_MAX_EVENT])

@@ -116,22 +116,22 @@ def job(shop: Cluster) -> Iterator[None]:
 
 @pytest.mark.usefixtures("job")
 def test_a_primary_returns(shop: Cluster, service: Service, server: str) -> None:
-    """It shows nothing that it has cached in its first term. The job from ready() follows the role."""
+    """It shows nothing that it has cached when it first was the primary. The job from ready() follows the role."""
     first, (second, other) = shop.primary, shop.replicas
     customers = Customers(service)
-    for term, primary in enumerate([first, second, first]):
+    for step, primary in enumerate([first, second, first]):
         wait_for_one_worker(primary)
-        if term:
+        if step:
             shop.promote(primary)
         cached = "read_through_default,read_through_files"
-        assert customers.send(other, f"{cached},write,{cached}").json == [term, term, f"r{2 * term} row", term, term]
+        assert customers.send(other, f"{cached},write,{cached}").json == [step, step, f"r{2 * step} row", step, step]
         # Only gunicorn can replace its workers.
-        count = 2 if term == 2 and server == "uvicorn" else 1
+        count = 2 if step == 2 and server == "uvicorn" else 1
         assert customers.send(other, "count_in_variable").json == [count]
 
-        assert add_author(other, f"due mail{term}").status == 200
-        done = f"mail{term} by {primary.name}"
+        assert add_author(other, f"due mail{step}").status == 200
+        done = f"mail{step} by {primary.name}"
         shop.wait_for(lambda done=done: done in authors(other), "the job has run", timeout=30)
-        senders = [node for node in shop.nodes for _ in node.found(f"the job sends due mail{term}")]
+        senders = [node for node in shop.nodes for _ in node.found(f"the job sends due mail{step}")]
         assert senders == [primary]
     assert not any(node.found("Exception in thread") for node in shop.nodes)

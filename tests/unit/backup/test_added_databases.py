@@ -70,10 +70,10 @@ def test_deleted_only_in_a_former_history(node: Node, store: BackupStore, tmp_pa
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(
-    ("refusal", "error", "term"),
+    ("refusal", "error", "epoch"),
     [("", None, 2), ("is written by another primary", None, 1), ("", Waiting("waiting"), 1)],
 )
-def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exception | None, term: int) -> None:
+def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exception | None, epoch: int) -> None:
     url = f"file://{tmp_path}/store"
     node = Node(tmp_path / "dbs/acme", BackupStore(f"{url}/acme"))
     node.write()
@@ -90,7 +90,7 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exce
         Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), Role.PRIMARY)
     mark = read_mark(node.store)
     assert mark is not None
-    assert mark.term == term
+    assert mark.term == epoch
 
 
 def test_the_files_do_not_queue_behind_the_databases_that_wait_for_them(

@@ -185,7 +185,7 @@ def test_snapshot_outlasts_errors(node: Node, server: Imitation) -> None:
 
 
 def test_slow_storage(node: Node, server: Imitation) -> None:
-    """The files of a backlog are sent at the same time, and so are they read for a merge."""
+    """Delayed files are sent at the same time, and so are they read for a merge."""
     node.tick()
     for second in range(10):
         node.disk.commit({1: random.randbytes(4096)}, at=time.time() - 50 + second)

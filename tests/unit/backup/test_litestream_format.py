@@ -31,7 +31,7 @@ def files(draw: st.DrawFn, *, max_size: int = 6) -> tuple[StoredHeader, list[tup
         before=draw(st.integers(1 << 63, (1 << 64) - 1)) if first > 1 else 0,
         after=draw(st.integers(1 << 63, (1 << 64) - 1)),
         begin=draw(st.integers(0, 1 << 41)),
-        term=draw(st.integers(0, 1 << 31)),
+        epoch=draw(st.integers(0, 1 << 31)),
         ends_second=draw(st.booleans()),
     )
     return header, [(number, draw(contents)) for number in numbers]

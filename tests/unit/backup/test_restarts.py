@@ -8,8 +8,8 @@ import pytest
 
 from litefs_django.backup.errors import Refused, Waiting
 from litefs_django.backup.node_record import NodeRecord
-from litefs_django.backup.records import Claim, read_claim
-from litefs_django.backup.safeguards import answer_claim
+from litefs_django.backup.records import TakeoverRequest, read_takeover_request
+from litefs_django.backup.safeguards import answer_takeover_request
 from tests.unit.backup.conftest import Restore
 from tests.unit.backup.simulation import DAY, Clock, MemoryStorage, Node, refuse
 
@@ -25,7 +25,7 @@ def reboot(*nodes: Node) -> None:
 def follow(replica: Node, primary: Node, seconds: int = 60) -> None:
     for _ in range(seconds // 5):
         primary.wait(5)
-        answer_claim(replica.store, replica.record.memory, lambda: primary.cluster.own_id)
+        answer_takeover_request(replica.store, replica.record.memory, lambda: primary.cluster.own_id)
 
 
 @pytest.mark.parametrize("writes", [0, 2])
@@ -40,7 +40,7 @@ def test_last_transaction_is_only_in_the_backup(node: Node, restore: Restore, cl
     follow(node, second, 10)
     assert restore() == second.state
     assert restore(None, "0") == node.state
-    assert not answer_claim(node.store, node.record.memory, lambda: None)
+    assert not answer_takeover_request(node.store, node.record.memory, lambda: None)
 
 
 def test_owner_returns_late(node: Node, restore: Restore) -> None:
@@ -144,7 +144,7 @@ def test_consent_is_only_for_the_own_primary(node: Node) -> None:
     node.stop()
     reboot(node, second, clone)
     clone.wait(1)
-    answer_claim(node.store, node.record.memory, lambda: second.cluster.own_id)
+    answer_takeover_request(node.store, node.record.memory, lambda: second.cluster.own_id)
     clone.wait(1)
     follow(node, second, 5)
     clone.wait(1)
@@ -173,7 +173,7 @@ def test_files_of_format_4(node: Node, restore: Restore) -> None:
     memory = {"url": node.store.url, "token": node.cluster.token, "last": node.disk.last, "refusal": ""}
     (node.directory / "backup-memory/db").write_text(json.dumps(memory))
     node.store.write_json("litefs_django.claim.json", {"node": "b", "against": "token", "at": 1.0})
-    assert read_claim(node.store) == Claim("b", "token", 1.0)
+    assert read_takeover_request(node.store) == TakeoverRequest("b", "token", 1.0)
     reboot(node, second)
     follow(node, second)
     assert restore() == second.state

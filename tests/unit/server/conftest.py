@@ -24,8 +24,8 @@ from litefs_django.server import admission
 admission.BURST = 0.0
 admission.PATIENCE = 1.0
 admission._PERIOD = 0.1
-from litefs_django.server import guard, spool, watchdog
-spool._SHARED_MEMORY, spool._MAX_FILE, spool._RESERVE_FOR_RESPONSES = 1 << 20, 40 << 20, 0
+from litefs_django.server import buffers, guard, watchdog
+buffers._SHARED_MEMORY, buffers._MAX_FILE, buffers._RESERVE_FOR_RESPONSES = 1 << 20, 40 << 20, 0
 watchdog._INTERVAL, watchdog._REPORT_EVERY, watchdog.MANY = 0.1, 1, {PLACES}
 {{}}
 from litefs_django.server import asgi

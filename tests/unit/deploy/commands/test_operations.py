@@ -30,7 +30,7 @@ from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.rollout import deploying
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.history import History
-from litefs_django.deploy.rollout.installing import claim_machines
+from litefs_django.deploy.rollout.installing import enroll_machines
 from litefs_django.health.rules import Rule
 from litefs_django.system.json_records import from_json
 from tests.unit.deploy.checkout import FIRST, Checkout
@@ -348,11 +348,11 @@ def test_a_replaced_machine_returns_only_after_a_reinstallation(
     first.facts = replace(first.facts, hosts={"web2": "10.0.0.2"})
     old = second.facts
     second.resolved_address, second.facts = "10.0.0.9", Facts()
-    claim_machines(cluster, {})
+    enroll_machines(cluster, {})
     second.resolved_address, second.facts = "10.0.0.2", old
     assert "web2 (10.0.0.2) was removed from the site or replaced" in check_machines(cluster, monkeypatch)
     second.facts = Facts()
-    claim_machines(cluster, {})
+    enroll_machines(cluster, {})
     second.facts = replace(old, retired=second.facts.retired)
     assert check_machines(cluster, monkeypatch) == ""
 

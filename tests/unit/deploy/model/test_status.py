@@ -184,7 +184,7 @@ def test_a_locked_out_machine_does_not_get_the_secret(owner: Owner) -> None:
     world = missing(owner, World(3), "web1", "N", "change-cluster-secret")
     assert "After a reinstallation, run `litefs_deploy replace web1`." in owner.run(world, "status")[1]
     assert (owner.run(world, "restart web1")[0], world.log) == (1, [])
-    reinstall(world, "web1").disks["web1"].secret = world.disks["web2"].secret  # no machine of the model is unclaimed
+    reinstall(world, "web1").disks["web1"].secret = world.disks["web2"].secret  # the model has only enrolled machines
     assert follow_advice(owner, world) == ["replace web1"]
 
 

@@ -64,9 +64,9 @@ def test_environment_file(tmp_path: Path, end: str) -> None:
 
 
 @each_line_end
-@pytest.mark.parametrize("mark", ["", "\ufeff"])
-def test_removing_a_machine(mark: str, end: str) -> None:
-    lines = [mark + 'LITEFS_DEPLOY = {"MACHINES": {', '    "web1": "",  # old', '    "web2": "",', "}}"]
+@pytest.mark.parametrize("bom", ["", "\ufeff"])
+def test_removing_a_machine(bom: str, end: str) -> None:
+    lines = [bom + 'LITEFS_DEPLOY = {"MACHINES": {', '    "web1": "",  # old', '    "web2": "",', "}}"]
     text = end.join(lines)
     del lines[1]
     assert without_machines(text, ["web1"]) == end.join(lines)

@@ -10,7 +10,7 @@ from litefs_django.forwarding.wire.signing import SignatureError, SignedParts, S
 
 SECRET = "a secret of the cluster that is long enough"
 SIGNER = Signer([SECRET])
-HOP = "claims.signature"
+HOP = "payload.signature"
 # gunicorn counts the name, too.
 LONGEST_FIELD = 8190
 

@@ -65,12 +65,12 @@ def test_changed_request(changes: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("field", range(len(Hop.__slots__)))
-def test_forged_claims(field: int) -> None:
+def test_forged_payload(field: int) -> None:
     """The signature covers all fields of Hop."""
     head, _, mac = SIGNER.sign(HOP, REQUEST).partition(".")
-    claims = json.loads(urlsafe_b64decode(head + "=" * (-len(head) % 4)))
-    claims[field] = claims[field] + 60 if isinstance(claims[field], float) else "203.0.113.99"
-    forged = urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
+    payload = json.loads(urlsafe_b64decode(head + "=" * (-len(head) % 4)))
+    payload[field] = payload[field] + 60 if isinstance(payload[field], float) else "203.0.113.99"
+    forged = urlsafe_b64encode(json.dumps(payload).encode()).decode().rstrip("=")
     refused(f"{forged}.{mac}")
 
 

@@ -258,7 +258,7 @@ class Confirmation:
         if commits is None or commits <= before.commits:
             # The transaction has changed no page, so it needs no TXID.
             return txid
-        # Mark the database first: other requests can read the rows during the wait, and a signal can end the wait.
+        # Flag the database first: other requests can read the rows during the wait, and a signal can end the wait.
         role.writes_file.record_ignored_commit(role.generation)
         deadline = time.monotonic() + _TXID_TIMEOUT
         txid = role.database_file.last_txid()

@@ -83,7 +83,7 @@ class Upload:
             raise Abort(error_pages.DISK_FULL) from error
 
 
-class Backlog:
+class ResponseBuffer:
     """The `size` bytes of a response that the visitor has not received yet. Not thread-safe.
 
     The first ones are in memory, and the others in a file that is used as a ring. A response that `is_file` can be read
@@ -102,10 +102,10 @@ class Backlog:
         self._start = 0  # in the file
 
     def write(self, data: bytes | memoryview) -> bytes | memoryview:
-        """Return the end of `data` that does not fit yet. An empty backlog always takes a part."""
+        """Return the end of `data` that does not fit yet. An empty buffer always takes a part."""
         # Memory is read first, so it can only take more while the file is empty.
         if self._in_memory == self.size:
-            shared = 0 if self.is_file else _SHARED_MEMORY - Backlog._in_memory_of_all
+            shared = 0 if self.is_file else _SHARED_MEMORY - ResponseBuffer._in_memory_of_all
             if len(data) <= max(BLOCK - self.size, shared):
                 self._keep(data)
                 return b""
@@ -161,7 +161,7 @@ class Backlog:
         self.size += change
         self._in_memory += change
         with self._lock:
-            Backlog._in_memory_of_all += change
+            ResponseBuffer._in_memory_of_all += change
 
     def _store(self, data: memoryview) -> int:
         """Append to the file, and return the number of bytes that fit."""
