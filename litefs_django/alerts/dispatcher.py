@@ -14,7 +14,7 @@ from litefs_django.health.rules import Rule
 from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _PROMPT_CHANGES = 3  # changes of the primary in a day, after which further ones are collected
-_CHECKS_AFTER_CHANGE = 3  # beyond PATIENCE, until the failure that has caused a change is reported
+_CHECKS_AFTER_CHANGE = 3  # beyond REPORT_TIMEOUT, until the failure that has caused a change is reported
 
 
 @dataclass(slots=True)
@@ -145,7 +145,7 @@ class Dispatcher:
         changes = self._ledger.of_kind("change").values()
         sent_today = [change for change in changes if name not in change.pending and now - change.made_at < times.DAY]
         number = len(sent_today) + 1  # of the next change
-        delay = times.PATIENCE + _CHECKS_AFTER_CHANGE * times.INTERVAL
+        delay = times.REPORT_TIMEOUT + _CHECKS_AFTER_CHANGE * times.INTERVAL
         return times.damped(delay, repetitions=number - _PROMPT_CHANGES)
 
     def _rank(self, channel: str, view: View, now: float) -> int:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 INTERVAL = 15.0  # between two checks
 IDLE_INTERVAL = 30.0  # between two checks while there is no problem and nothing to send
-PATIENCE = 120.0  # until a problem is reported; with two checks and the delivery, under 3 minutes
-LONG_PATIENCE = 600.0  # the same for a problem that comes and goes, or that a deploy or a restart explains
+REPORT_TIMEOUT = 120.0  # until a problem is reported; with two checks and the delivery, under 3 minutes
+LONG_REPORT_TIMEOUT = 600.0  # the same for a problem that comes and goes, or that a deploy or a restart explains
 MIGRATION = 3600.0  # the same during a migration
 RESTART = 60.0  # the uptime until which a node counts as restarting
-CALM = 120.0  # without a problem, until its end is reported
+COOL_DOWN = 120.0  # without a problem, until its end is reported
 LONGEST_DELAY = 6 * 3600.0
 DAY = 86400.0
 MEMORY = 7 * DAY  # until an end or a change of the primary is forgotten

@@ -12,14 +12,14 @@ from litefs_django.health.rules import Problem
 from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _DECAY = 0.25  # so a problem adds up if it exists more than a fifth of the time
-_COMPANION_SHARE = 0.25  # of the usual patience, after which a problem joins the report of an older one
+_COMPANION_SHARE = 0.25  # of the usual timeout, after which a problem joins the report of an older one
 
 
 class Tracker:
     """Keeps the ledger up to date. It runs on each node, so that a failure of the sender costs no time.
 
-    A problem is reported once it has lasted PATIENCE without a break, or LONG_PATIENCE in total. The total covers
-    problems that come and go, and those that a deploy or a restart explains.
+    A problem is reported once it has lasted REPORT_TIMEOUT without a break, or LONG_REPORT_TIMEOUT in total. The
+    total covers problems that come and go, and those that a deploy or a restart explains.
     """
 
     def __init__(self, name: str, channels: Collection[str], ledger: Ledger, now: float) -> None:
@@ -81,8 +81,8 @@ class Tracker:
         reported = self._ledger.of_kind("open")
         found = set(view.problems)
         self._since = {key: self._since.get(key, now) for key in found if key not in view.planned}
-        # During a migration, time counts more slowly: the total reaches LONG_PATIENCE only after MIGRATION.
-        rate = times.LONG_PATIENCE / times.MIGRATION if view.is_migrating else 1.0
+        # During a migration, time counts more slowly: the total reaches LONG_REPORT_TIMEOUT only after MIGRATION.
+        rate = times.LONG_REPORT_TIMEOUT / times.MIGRATION if view.is_migrating else 1.0
         totals = {}
         for key in found.union(self._totals).difference(reported):
             change_per_second = rate if key in found else -_DECAY
@@ -112,13 +112,13 @@ class Tracker:
             self._ledger[key] = entry
 
     def _find_lasting(self, view: View, now: float, share: float = 1.0) -> list[str]:
-        """Return the keys of the unreported problems that have used up this share of the patience."""
+        """Return the keys of the unreported problems that have used up this share of the timeout."""
         lasting = []
         for key in view.problems:
             if key not in self._totals:
                 continue
             unbroken = max(now - self._since.get(key, now), view.ages.get(key, 0.0))
-            if unbroken >= share * times.PATIENCE or self._totals[key] >= share * times.LONG_PATIENCE:
+            if unbroken >= share * times.REPORT_TIMEOUT or self._totals[key] >= share * times.LONG_REPORT_TIMEOUT:
                 lasting.append(key)
         return lasting
 
@@ -136,12 +136,12 @@ class Tracker:
         for key, entry in self._ledger.of_kind("open").items():
             # The problem may have existed unseen until this node's start.
             hidden_at = self._hidden_at.get(key, self._started_at)
-            calm = now - max(entry.seen_at, hidden_at)
-            if calm > 0:
-                overdue[key] = calm - times.damped(times.CALM, entry.returns)
-        # The problems of one event end in one message. So an end waits up to CALM for another one that is near.
-        is_another_end_near = any(-times.CALM < seconds < 0 for seconds in overdue.values())
-        if is_another_end_near and max(overdue.values()) < times.CALM:
+            gone_for = now - max(entry.seen_at, hidden_at)
+            if gone_for > 0:
+                overdue[key] = gone_for - times.damped(times.COOL_DOWN, entry.returns)
+        # The problems of one event end in one message. So an end waits up to COOL_DOWN for another one that is near.
+        is_another_end_near = any(-times.COOL_DOWN < seconds < 0 for seconds in overdue.values())
+        if is_another_end_near and max(overdue.values()) < times.COOL_DOWN:
             return
         for key, seconds in overdue.items():
             if seconds >= 0:

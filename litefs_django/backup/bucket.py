@@ -40,7 +40,7 @@ _DELETED_AT_ONCE = 20
 _SMALL = 256 << 10  # bytes of a request that has the short timeout
 _SHORT_TIMEOUT = 15  # seconds
 _PART_TIMEOUT = 120  # seconds for each PART_SIZE of a larger request
-_FIRST_PATIENCE = 15.0  # seconds of retries if the storage has not answered yet: the URL may be wrong
+_FIRST_RETRY_TIMEOUT = 15.0  # seconds of retries if the storage has not answered yet: the URL may be wrong
 
 # Litestream reads the time of the last commit from these metadata. Azure allows no hyphen.
 _TIME = {"s3": "litestream-timestamp", "gs": "litestream-timestamp", "az": "litestreamtimestamp"}
@@ -66,11 +66,11 @@ class _RequestFailed(BackupError):
 
 
 class Bucket:
-    """A Storage. It repeats a read for up to `patience` seconds after an error that may be temporary."""
+    """A Storage. It repeats a read for up to `retry_timeout` seconds after an error that may be temporary."""
 
-    def __init__(self, url: str, patience: float = 0.0) -> None:
+    def __init__(self, url: str, retry_timeout: float = 0.0) -> None:
         self._url = url
-        self._patience = patience
+        self._retry_timeout = retry_timeout
         # The next three come from the service's responses.
         self._has_answered = False
         self._is_sorted: bool | None = None  # None until a listing has a full page; Storj lists files in any order
@@ -128,11 +128,11 @@ class Bucket:
                 with self._errors(path):
                     return request()
             except _RequestFailed as error:
-                patience = self._patience if self._has_answered else min(self._patience, _FIRST_PATIENCE)
-                if error.is_lasting or time.monotonic() >= began + patience:
+                timeout = self._retry_timeout if self._has_answered else min(self._retry_timeout, _FIRST_RETRY_TIMEOUT)
+                if error.is_lasting or time.monotonic() >= began + timeout:
                     raise
                 if not pause:
-                    logger.warning("%s. Retrying for %g s.", str(error).rstrip("."), patience)
+                    logger.warning("%s. Retrying for %g s.", str(error).rstrip("."), timeout)
             pause = min(2 * pause, _MAX_PAUSE) if pause else _FIRST_PAUSE
             time.sleep(pause)
 

@@ -10,7 +10,7 @@ from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.errors import NotInBackup
 from litefs_django.backup.litestream_format import SECOND
 from litefs_django.backup.plan import plan
-from litefs_django.backup.restore import PATIENCE
+from litefs_django.backup.restore import RETRY_TIMEOUT
 from litefs_django.backup.store import BackupStore, database_url, in_parallel
 from litefs_django.conf.validators import database_name_problem
 
@@ -23,7 +23,7 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
     def is_added(name: str) -> bool:
         if name in configured or database_name_problem(name):
             return False
-        catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, patience=PATIENCE))
+        catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, retry_timeout=RETRY_TIMEOUT))
         if catalog.mark is None:  # Litestream's own files have no epoch
             return any(catalog.header(file).epoch for file in catalog.all_snapshots[-1:])
         site = catalog.mark.site
@@ -31,7 +31,7 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
             return True
         return not set(site).isdisjoint(configured)
 
-    base = BackupStore(url, mkdir=False, patience=PATIENCE)
+    base = BackupStore(url, mkdir=False, retry_timeout=RETRY_TIMEOUT)
     names = base.storage.directories("")
     if base.is_directory:  # its names stay quoted as in the URL, so any other name is not ours
         names = [unquote(name) for name in names if name.isascii() and quote(unquote(name)) == name]

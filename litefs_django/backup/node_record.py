@@ -18,7 +18,7 @@ class Memory:
     """This node's part in the backup.
 
     - `token`, `last`: its last process that was the owner, and the highest TXID that it has begun to store
-    - `refusal`: why it does not take over; `needs_consent`: True if the owner's node can end that refusal
+    - `refusal`: why it does not take over; `needs_consent`: True if an approval can end that refusal
     - `next_token`, `next_last`: a takeover that may not have reached the mark
     - `watched`, `silence`: a mark, and how many seconds this node has seen it unchanged
     """

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 def open_store(url: str, file: str) -> BackupStore:
     """Return the backup of one database, for reading. Raise BackupError; NotInBackup if its directory is missing."""
     # These need packages that only sites with a backup have.
-    from litefs_django.backup.restore import PATIENCE
+    from litefs_django.backup.restore import RETRY_TIMEOUT
     from litefs_django.backup.store import BackupStore, database_url
 
     base = urlsplit(url)
     if base.scheme == "file" and os.path.isdir(base.path) and not os.path.isdir(Path(base.path, quote(file))):
         raise NotInBackup(f"{url} has no backup of {file!r}. litefs_backups lists the databases. {IS_MOUNTED}")
-    return BackupStore(database_url(url, file), mkdir=False, patience=PATIENCE)
+    return BackupStore(database_url(url, file), mkdir=False, retry_timeout=RETRY_TIMEOUT)

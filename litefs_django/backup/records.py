@@ -86,8 +86,8 @@ class Mark:
 class TakeoverRequest:
     """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`.
 
-    - `litefs_id`: the id of its LiteFS, if it asks the owner's node for consent
-    - `consent`: that node's answer, the last TXID that the owner can have stored according to its disk
+    - `litefs_id`: the id of its LiteFS, if it asks the owner's node for approval
+    - `consent`: that node's approval, the last TXID that the owner can have stored according to its disk
     """
 
     node: str

@@ -27,7 +27,7 @@ from litefs_django.system.threads import run_in_thread
 
 logger = logging.getLogger("litefs_django.backup")
 
-PATIENCE = 300.0  # seconds for which a restore repeats a request that fails
+RETRY_TIMEOUT = 300.0  # seconds for which a restore repeats a request that fails
 _UPLOAD_TIME = 0.5  # seconds, with a storage that works normally
 
 # A restore downloads several parts at once. The test restore has to stay within the memory of the backup process.

@@ -56,7 +56,7 @@ class Safeguards:
         self._record = record
         self._requested_at = -math.inf
         # By the owner's token. The next request overwrites the answer in the storage.
-        self._consents: dict[str, int] = {}
+        self._approvals: dict[str, int] = {}
         self._watch: _SilenceWatch | None = None
         self._seen_permit: Permit | None = None  # the one that the current check has read
 
@@ -70,7 +70,7 @@ class Safeguards:
         self._requested_at = -math.inf
 
     def check_earlier_refusal(self, newest: Header) -> None:
-        """Repeat a stored refusal, unless a permit, an election or consent can end it.
+        """Repeat a stored refusal, unless a permit, an election or an approval can end it.
 
         The rules alone could pass later: a copy would take over while the real site restarts.
         """
@@ -86,7 +86,7 @@ class Safeguards:
             return
         if not memory.needs_consent:
             self._refuse(mark, memory.refusal)
-        self._require_consent(mark, memory.refusal)
+        self._require_approval(mark, memory.refusal)
 
     def check(self, mark: Mark | None, found: Comparison, newest: Header) -> None:
         """Apply the rules, in their order of precedence."""
@@ -129,7 +129,7 @@ class Safeguards:
                 f"{self._store.url} does not contain the backup any more. {IS_MOUNTED} To begin a new one, set "
                 'LITEFS["BACKUP"] to a new URL.'
             )
-        # Without a mark, no node can give its consent.
+        # Without a mark, no node can give its approval.
         if not has_permit and found.local_data is not LocalData.COMPLETE:
             self._refuse(None, _describe_lack(found))
 
@@ -140,27 +140,27 @@ class Safeguards:
         if found.local_data is LocalData.COMPLETE:
             return
         reason = _describe_lack(found)
-        # Consent covers only the loss in a failover. The owner's node may be following an old image.
+        # An approval covers only the loss in a failover. The owner's node may be following an old image.
         if found.local_data is LocalData.OUTDATED or not self._cluster.has_peers:
             self._refuse(mark, reason)
-        consented_txid = self._require_consent(mark, reason)
+        approved_txid = self._require_approval(mark, reason)
         # If the backup has later transactions, the owner's disk is an old image, too.
-        if consented_txid < found.last_txid:
+        if approved_txid < found.last_txid:
             self._refuse(mark, reason)
 
-    def _require_consent(self, mark: Mark, reason: str) -> int:
+    def _require_approval(self, mark: Mark, reason: str) -> int:
         """Return the last TXID that the owner can have stored, according to its disk. Refuse while that is unknown."""
         txid = self._record.memory.last_of(mark.token)
         if txid is None:  # the owner ran on another disk
             request = read_takeover_request(self._store)
             # An answer to another LiteFS does not show that the owner's disk is in this cluster.
             if request is not None and request.consent is not None and request.litefs_id in self._cluster.own_ids:
-                self._consents[request.against] = request.consent
-            txid = self._consents.get(mark.token)
+                self._approvals[request.against] = request.consent
+            txid = self._approvals.get(mark.token)
         if txid is None:
             self._watch_owner(mark)  # so that both waits run at the same time
             # If the owner had this node's name, its disk was replaced, and no other node can answer.
-            self._refuse(mark, reason, needs_consent=mark.node != self._cluster.name)
+            self._refuse(mark, reason, needs_approval=mark.node != self._cluster.name)
         return txid
 
     def _watch_for_end(self, mark: Mark, *, is_restored: bool) -> bool:
@@ -186,26 +186,26 @@ class Safeguards:
             self._refuse(mark, f"is written by another primary, {mark.node}")
         return self._watch
 
-    def _refuse(self, mark: Mark | None, reason: str, *, needs_consent: bool = False) -> NoReturn:
+    def _refuse(self, mark: Mark | None, reason: str, *, needs_approval: bool = False) -> NoReturn:
         """Store the refusal, so that a restart does not end it. Report it to the owner, and raise Refused."""
-        self._record.remember(refusal=reason, needs_consent=needs_consent)
+        self._record.remember(refusal=reason, needs_consent=needs_approval)
         # The permit of a restore would end this refusal. One that was granted during this check stays.
         permit = self._seen_permit
         if permit is not None and not permit.is_forced and permit == self._record.permit():
             self._record.revoke()
         # The owner reports a takeover request as a copy of its database. Another cluster is no copy.
         if mark is not None and not self._cluster.is_other_cluster(mark):
-            self._request_takeover(mark, needs_consent=needs_consent)
+            self._request_takeover(mark, needs_approval=needs_approval)
         message = f"{self._store.url} {reason}, so this node stores nothing."
-        if mark is not None and needs_consent:
+        if mark is not None and needs_approval:
             message += f" After a restart of all nodes, the backup continues by itself once {mark.node} is back."
         raise Refused(f"{message} {_FIX}")
 
-    def _request_takeover(self, mark: Mark, *, needs_consent: bool) -> None:
+    def _request_takeover(self, mark: Mark, *, needs_approval: bool) -> None:
         """Write the takeover request, at most once in each HEARTBEAT. The owner reads it at that interval."""
         if time.monotonic() < self._requested_at + HEARTBEAT:
             return
-        litefs_id = self._cluster.own_id if needs_consent else ""
+        litefs_id = self._cluster.own_id if needs_approval else ""
         with suppress(BackupError):  # the refusal holds without a request, and the next one tries again
             write_takeover_request(self._store, TakeoverRequest(self._cluster.name, mark.token, time.time(), litefs_id))
             self._requested_at = time.monotonic()

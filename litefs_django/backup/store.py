@@ -57,18 +57,18 @@ class StoredFile(NamedTuple):
 class BackupStore:
     """The backup of one database. `url` is that of Litestream, and can have its parameters.
 
-    A missing directory is created, unless `mkdir` is False. A read that fails is repeated for `patience` seconds. All
-    methods raise BackupError.
+    A missing directory is created, unless `mkdir` is False. A read that fails is repeated for `retry_timeout` seconds.
+    All methods raise BackupError.
     """
 
-    def __init__(self, url: str, *, mkdir: bool = True, patience: float = 0.0) -> None:
+    def __init__(self, url: str, *, mkdir: bool = True, retry_timeout: float = 0.0) -> None:
         self.url = url
         parts = urlsplit(url)
         self.is_directory = parts.scheme == "file"
         self._prefix = "{:04x}" if parts.scheme == "s3" else "ltx/{}"
         # Like Litestream, this does not decode the path: "my db" is in "my%20db".
         self.storage: Storage = (
-            Directory(url, Path(parts.path), mkdir=mkdir) if self.is_directory else Bucket(url, patience)
+            Directory(url, Path(parts.path), mkdir=mkdir) if self.is_directory else Bucket(url, retry_timeout)
         )
 
     def files(

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from litefs_django.conf import site_conf
 from litefs_django.exceptions import NotPrimaryError
 
-_PATIENCE = 1.0  # seconds for the thread's `finally` blocks; the error keeps its frames alive for as long
+_JOIN_TIMEOUT = 1.0  # seconds for the thread's `finally` blocks; the error keeps its frames alive for as long
 _TIMEOUT = 3.0
 
 _errors: dict[threading.Thread, NotPrimaryError] = {}  # the last one of each thread that is being watched
@@ -35,7 +35,7 @@ def watch(error: NotPrimaryError) -> None:
 
 def _report_death(thread: threading.Thread) -> None:
     with suppress(RuntimeError, AssertionError):  # Python cannot join a thread that it has not started
-        thread.join(_PATIENCE)
+        thread.join(_JOIN_TIMEOUT)
     traceback = _errors.pop(thread).__traceback__
     # A traceback begins with the frame that has caught the error.
     if traceback is not None and traceback.tb_frame.f_globals is vars(threading):

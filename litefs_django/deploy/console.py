@@ -12,7 +12,7 @@ from django.core.management.base import OutputWrapper
 
 from litefs_django.deploy.errors import DeployError
 
-_NEEDS_CONSENT = "Stopped, because this can lose data. Confirm it in a terminal, or add --accept-data-loss."
+_NEEDS_APPROVAL = "Stopped, because this can lose data. Confirm it in a terminal, or add --accept-data-loss."
 
 
 class Console:
@@ -101,7 +101,7 @@ class Console:
         if self.accepts_data_loss:
             self.note(f"{question}? Yes, by --accept-data-loss.")
         else:
-            self._require_yes(question, f"{question}?\n{_NEEDS_CONSENT}")
+            self._require_yes(question, f"{question}?\n{_NEEDS_APPROVAL}")
 
     def insist(self, problem: str, question: str) -> None:
         """Raise DeployError with the problem unless the user agrees in a terminal. No option is enough."""

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from enum import StrEnum
 
 VARIABLE = "LITEFS_PAUSE_FILE"
-DISCARDED = "discarded"  # the content of the file once the process has got SIGTERM
+DISCARDED = "discarded"  # the content of the file once the process has received SIGTERM
 _INTERVAL = 0.01  # seconds between two checks of the file
 
 

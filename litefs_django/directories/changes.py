@@ -235,7 +235,7 @@ class Changes(Tree):
             self._change_version(path)
 
     def _check_version(self, path: str, replaced: Entry | None) -> None:
-        """Keep the signed URLs of earlier files from opening the one that has just got this path."""
+        """Keep the signed URLs of earlier files from opening the one that now has this path."""
         if replaced is not None:
             if replaced.size:  # an empty file only reserves the name
                 self._change_version(path)

@@ -27,7 +27,7 @@ from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.errors import LiteFSApiError, MountError
 
 # Seconds.
-_PATIENCE = 0.25  # for replication, before the primary is asked
+_REPLICATION_TIMEOUT = 0.25  # for replication, before the primary is asked
 _ASK_INTERVAL = 1.0  # after the primary's server has not answered
 _ANSWER_TIMEOUT = 1.0  # for the primary's LiteFS to send its positions
 _CATCH_UP_TIMEOUT = 5.0
@@ -106,7 +106,7 @@ class _Failure(NamedTuple):
     at: float  # time.monotonic()
 
 
-# The last results that any thread has got. Each is replaced as a whole, so they need no lock.
+# The last results that any thread has received. Each is replaced as a whole, so they need no lock.
 _last_answer: _Answer | None = None
 _last_failure: _Failure | None = None
 
@@ -168,7 +168,7 @@ def _ask(primary: str) -> _Answer:
 def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
     """Return True once this node has the transaction, or reads the keys from the primary; False after `timeout` s."""
     began = time.monotonic()
-    ask_at = began + _PATIENCE
+    ask_at = began + _REPLICATION_TIMEOUT
     # One file takes several calls, and only the first one has to find out that LiteFS is blocked.
     if backlog.stalled_at is not None and backlog.stalled_at == _own_txid():
         ask_at = began

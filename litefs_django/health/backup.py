@@ -15,7 +15,7 @@ from litefs_django.health.rules import Problem, Rule
 from litefs_django.health.storage_errors import explain
 from litefs_django.litefs.positions import parse_positions
 
-_PATIENCE = 60.0  # seconds until an interruption is a problem
+_INTERRUPTION_TIMEOUT = 60.0  # seconds until an interruption is a problem
 _TEST_INTERVAL = 8 * 86400.0  # seconds; the largest databases are tested each week
 _MAX_NAMED = 3  # databases with the same kind of problem
 
@@ -130,7 +130,7 @@ def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
 def problem_age(reports: Iterable[BackupReport]) -> float:
     """Return how long a late or failing backup has been a problem, in seconds."""
     durations = (max(report.delay, report.failing_for) for report in reports if not report.is_left_out)
-    return max(0.0, max(durations, default=0.0) - _PATIENCE)
+    return max(0.0, max(durations, default=0.0) - _INTERRUPTION_TIMEOUT)
 
 
 def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
@@ -142,11 +142,11 @@ def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
             yield Rule.NOT_BACKED_UP.problem(message, report.node)
         elif report.needs_decision:
             yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
-        elif report.delay > _PATIENCE:
+        elif report.delay > _INTERRUPTION_TIMEOUT:
             why = f": {reason}" if report.error else ""
             message = f"{backup} is {formatted_duration(report.behind)} behind{why}. {fix}"
             yield Rule.BACKUP_FAILS.problem(message.strip())
-        elif report.failing_for > _PATIENCE:
+        elif report.failing_for > _INTERRUPTION_TIMEOUT:
             yield Rule.BACKUP_FAILS.problem(f"{backup}: {reason}. {fix}".strip())
         if report.untested_for > _TEST_INTERVAL:
             days = formatted_duration(report.untested_for)

@@ -82,18 +82,18 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     cluster = settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
     # A supervisor itself waits 1 s each for LiteFS and the lease process.
-    patience = timeout + 0.5
+    status_timeout = timeout + 0.5
     # A witness has no LiteFS to ask for the time. Its clock decides which of two nodes with data is wrong.
     witness_clocks = {}
     # The timeout must outlast `call_for_each`, so that a supervisor that hangs keeps its entry in `silent`.
-    own = run_in_thread(lambda: _read_own_status(settings, 2 * patience))
+    own = run_in_thread(lambda: _read_own_status(settings, 2 * status_timeout))
     unreachable = _find_unreachable(cluster, own)
 
     def ask_supervisor(name: str) -> SupervisorStatus:
         if name == cluster.this_name:
             return own.result()
         began = time.time()
-        status = ask_status(relays, name, patience)
+        status = ask_status(relays, name, status_timeout)
         is_witness = name not in peers.urls
         if is_witness and status.time:
             # The witness has read its clock at some moment between the request and the answer.
@@ -106,7 +106,7 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     reports = run_in_thread(lambda: ask_all_nodes(peers, to_ask(peers.urls), timeout))
     clocks = run_in_thread(lambda: clock_offsets(peers, to_ask(node.name for node in cluster.others), timeout))
     silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in relays.urls}
-    supervisors = silent | call_for_each(to_ask(relays.urls), ask_supervisor, patience)
+    supervisors = silent | call_for_each(to_ask(relays.urls), ask_supervisor, status_timeout)
     by_name = unreachable | {report.name: report for report in reports.result()}
     in_order = [by_name[name] for name in peers.urls]
     return Facts(settings, in_order, supervisors, clocks.result() | witness_clocks, list(unreachable))

@@ -50,7 +50,7 @@ _LOCK_INTERVAL = 1.0
 _CHECK_INTERVAL = 0.25
 _RETRY_INTERVAL = 10.0
 _API_TIMEOUT = 2.0
-_PATIENCE = 5.0  # until a node with problems becomes unhealthy; a failover is faster
+_UNHEALTHY_TIMEOUT = 5.0  # until a node with problems becomes unhealthy; a failover is faster
 
 _timer: threading.Timer | None = None  # None in a process without receivers
 _is_running = False  # True once the timer has ended, and its thread runs `_run`
@@ -96,7 +96,7 @@ def send_changes(
     is_known = status.is_primary or status.primary not in (None, status.name)
     primary = status.primary if is_known else sent.primary
     is_healthy = sent.is_healthy
-    if not problems or unhealthy_for >= _PATIENCE:
+    if not problems or unhealthy_for >= _UNHEALTHY_TIMEOUT:
         is_healthy = not problems
     if primary != sent.primary:
         if primary == status.name:

@@ -16,9 +16,9 @@ A running request counts against two limits, which `Capacity` applies:
 
 - It is *active* unless a measurement shows that it is *idle*: it uses almost no CPU time, as during a call to another
   service. This limits the work and the memory, but lets other requests start beside an idle one.
-- It has a *place* until its response begins, unless its view is async. This limits the number of idle threads.
+- It has a *slot* until its response begins, unless its view is async. This limits the number of idle threads.
 
-A view that has had a queue for BURST seconds is *overloaded*. Its requests are then refused after PATIENCE seconds.
+A view that has had a queue for BURST seconds is *overloaded*. Its requests are then refused after OVERLOAD_TIMEOUT.
 A *held* request (`Ticket.held_until`) has already waited for a deploy or a restart, and has a later deadline.
 Health checks and metrics have the view PROBE. They never wait, because a busy node must not look dead.
 
@@ -42,8 +42,8 @@ from litefs_django.system.processes import count_processors
 from litefs_django.system.threads import Loop
 
 BURST = 30.0  # seconds for which a view may have a queue before it counts as overloaded
-PATIENCE = 2.0  # seconds that a request may wait for an overloaded view
-_CALM = 10.0  # seconds without a refusal, after which an empty queue ends the overload
+OVERLOAD_TIMEOUT = 2.0  # seconds that a request may wait for an overloaded view
+_COOL_DOWN = 10.0  # seconds without a refusal, after which an empty queue ends the overload
 
 # This many active requests of a view count as a queue. Under ASGI, far more can start before the first one waits.
 _MANY_ACTIVE = 16
@@ -114,7 +114,7 @@ class Gate:
 
     def stop_within(self, seconds: float) -> None:
         """Refuse the requests that still wait shortly before the process ends. They would get no response."""
-        serving_time = max(seconds - PATIENCE, seconds / 2)
+        serving_time = max(seconds - OVERLOAD_TIMEOUT, seconds / 2)
         self._refuse_all_at = min(self._refuse_all_at, time.monotonic() + serving_time)
 
     # The states of a request.
@@ -154,30 +154,30 @@ class Gate:
             queue = self._queues[ticket.view]
             # Refusals empty the queue, too. So an empty queue alone does not show that the view keeps up.
             keeps_up = not queue.waiting and queue.active < _MANY_ACTIVE
-            if keeps_up and ticket.arrived > queue.last_refusal + _CALM:
+            if keeps_up and ticket.arrived > queue.last_refusal + _COOL_DOWN:
                 queue.busy_since = ticket.arrived
             # Reading a thread's CPU clock slows a request down, so a cheap view is timed only in a crowd.
             is_known_as_cheap = 0 < queue.cost < _CHEAP_COST
             ticket.is_timed = not is_known_as_cheap or queue.active >= min(_MANY_ACTIVE, self.threads)
             queue.add(ticket)
             # In a long queue, the newest path goes first. A crawler's new paths must not starve a popular one.
-            if _is_long(queue) and not self._capacity.places_by_path[ticket.path]:
+            if _is_long(queue) and not self._capacity.slots_by_path[ticket.path]:
                 queue.renew(ticket.path)
             self._waiting_count += 1
             self._turns[queue] = None
         self._advance()
 
     def respond(self, ticket: Ticket) -> None:
-        """Free the request's place, because its response begins. It keeps running: a stream may still compute."""
+        """Free the request's slot, because its response begins. It keeps running: a stream may still compute."""
         if ticket.view is PROBE:
             return
         with self._lock:
             self.last_response = time.monotonic()
             queue = self._queues[ticket.view]
             _update_averages(queue, ticket, self.last_response)
-            # A stream runs the site's code, so in a site that is not thread-safe it keeps the only place.
+            # A stream runs the site's code, so in a site that is not thread-safe it keeps the only slot.
             if self.threads > 1:
-                self._capacity.free_place(ticket, queue)
+                self._capacity.free_slot(ticket, queue)
 
     def pause(self, ticket: Ticket) -> None:
         """Like `leave`, for a response that waits, but will run more of the site's code. That needs thread safety."""
@@ -191,7 +191,7 @@ class Gate:
         Afterwards, it runs even if there is no room. forwarding/waiting.py lets only a few requests go on at once.
         """
         with self._lock:
-            had_place = ticket.has_place
+            had_slot = ticket.has_slot
             if self.threads > 1 and ticket in self._running:
                 self._stop_running(ticket)
                 self._admitted.remove(ticket)
@@ -203,7 +203,7 @@ class Gate:
             with self._lock:
                 if ticket in self._parked:
                     self._parked.remove(ticket)
-                    self._start_running(ticket, needs_place=had_place)
+                    self._start_running(ticket, needs_slot=had_slot)
 
     def leave(self, ticket: Ticket) -> None:
         """Stop counting the request as running, so that another one can start. Further calls do nothing."""
@@ -357,17 +357,17 @@ class Gate:
         self._turns.move_to_end(queue)
         queue.end_turn(ticket.path, newest_first=_is_long(queue))
         self._dequeue(ticket)
-        self._start_running(ticket, needs_place=not ticket.view.is_async)
+        self._start_running(ticket, needs_slot=not ticket.view.is_async)
         self._pace.note_start(ticket)
 
-    def _start_running(self, ticket: Ticket, *, needs_place: bool) -> None:
+    def _start_running(self, ticket: Ticket, *, needs_slot: bool) -> None:
         queue = self._queues[ticket.view]
         ticket.began = time.monotonic()
         self._admitted.add(ticket)
         self._running.add(ticket)
         self._capacity.activate(ticket, queue)
-        if needs_place:
-            self._capacity.take_place(ticket, queue)
+        if needs_slot:
+            self._capacity.take_slot(ticket, queue)
 
     def _stop_running(self, ticket: Ticket) -> None:
         queue = self._queues[ticket.view]
@@ -376,7 +376,7 @@ class Gate:
         self._pace.note_end(ticket, now)
         self._seconds_by_view.update({ticket.view.name: now - ticket.began})
         self._capacity.deactivate(ticket, queue)
-        self._capacity.free_place(ticket, queue)
+        self._capacity.free_slot(ticket, queue)
 
     def _dequeue(self, ticket: Ticket) -> None:
         queue = self._queues[ticket.view]
@@ -399,8 +399,8 @@ class Gate:
                 self._capacity.deactivate(ticket, queue)
                 continue
             self._capacity.activate(ticket, queue)
-            # Streams, which have no place, and views that poll may compute a little for a long time. They do not count.
-            if ticket.has_place and load > _IDLE_LOAD / _MAX_LONG_COMPUTATIONS:
+            # Streams, which have no slot, and views that poll may compute a little for a long time. They do not count.
+            if ticket.has_slot and load > _IDLE_LOAD / _MAX_LONG_COMPUTATIONS:
                 queue.long_computations += 1
 
     def _timed_out(self, queue: Queue, now: float) -> list[Ticket]:
@@ -408,14 +408,14 @@ class Gate:
         if now > self._refuse_all_at:
             return list(queue.waiting)
         overloaded_at = queue.busy_since + BURST
-        if now < overloaded_at + PATIENCE:
+        if now < overloaded_at + OVERLOAD_TIMEOUT:
             return []
         return [ticket for ticket in queue.waiting if now > _deadline_in_overload(ticket)]
 
 
 def _deadline_in_overload(ticket: Ticket) -> float:
     # A request that another node has forwarded has already waited there.
-    deadline = ticket.arrived + PATIENCE - ticket.waited_before
+    deadline = ticket.arrived + OVERLOAD_TIMEOUT - ticket.waited_before
     return max(deadline, ticket.held_until)
 
 
@@ -449,12 +449,12 @@ def _has_enough_work(queue: Queue) -> bool:
 
 
 def _is_long(queue: Queue) -> bool:
-    """Return True if requests wait for longer than PATIENCE in this queue, which must not be empty.
+    """Return True if requests wait for longer than OVERLOAD_TIMEOUT in this queue, which must not be empty.
 
     The newest request then goes first. In the order of arrival, each might start after its visitor has given up.
     """
     oldest = queue.oldest()
     if oldest.is_held:
         return True
-    recently = time.monotonic() - PATIENCE
+    recently = time.monotonic() - OVERLOAD_TIMEOUT
     return oldest.arrived < recently or queue.last_refusal > recently

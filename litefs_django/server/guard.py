@@ -22,7 +22,7 @@ from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.monitoring.endpoints import is_endpoint
-from litefs_django.server.admission import PATIENCE, Gate
+from litefs_django.server.admission import OVERLOAD_TIMEOUT, Gate
 from litefs_django.server.buffers import Upload, parse_start
 from litefs_django.server.request_head import Head
 from litefs_django.server.routes import PROBE, find_view
@@ -136,7 +136,7 @@ class Guard:
         if start is None or start + 1 >= self._started:
             return 0.0
         left = start + _MAX_HOLD - time.time()
-        return time.monotonic() + left if left > PATIENCE else 0.0
+        return time.monotonic() + left if left > OVERLOAD_TIMEOUT else 0.0
 
     def _has_pending_connections(self) -> bool:
         """Return True if connections wait in the kernel, and this worker would accept them."""
@@ -154,7 +154,7 @@ def _parse_waited(header: str) -> float:
         seconds = float(header or 0)
     except ValueError:
         return 0.0
-    return max(0.0, min(seconds, PATIENCE - 2 * _NOTICEABLE))
+    return max(0.0, min(seconds, OVERLOAD_TIMEOUT - 2 * _NOTICEABLE))
 
 
 def is_event_stream(headers: Iterable[tuple[str, str]]) -> bool:

@@ -1,6 +1,6 @@
 """Chooses among waiting requests, so that no view and no path can take all threads of a worker.
 
-admission.py explains when a request is *open* or *active*, and when it has a *place*.
+admission.py explains when a request is *open* or *active*, and when it has a *slot*.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from math import inf
 
 from litefs_django.server.ticket import Ticket
 
-# Places for each of `threads`. There are more places than threads, because a request that only waits costs little.
-_PLACES_OF_WORKER = 6
-_PLACES_OF_VIEW = 2
+# Slots for each of `threads`. There are more slots than threads, because a request that only waits costs little.
+_SLOTS_OF_WORKER = 6
+_SLOTS_OF_VIEW = 2
 
-# Once a view has this many long computations, each of its paths gets only this many places.
+# Once a view has this many long computations, each of its paths gets only this many slots.
 _LONG_COMPUTATIONS_OF_PATH = 8
 
 
@@ -25,9 +25,9 @@ class Queue:
     """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe."""
 
     open: int = 0  # this and the next three are numbers of requests
-    with_place: int = 0
+    with_slot: int = 0
     active: int = 0
-    long_computations: int = 0  # requests with a place that still computed after their first seconds
+    long_computations: int = 0  # requests with a slot that still computed after their first seconds
     busy_since: float = 0.0  # since then, the view has had more requests than it can start
     cost: float = 0.0  # the usual CPU time of a request, in seconds
     duration: float = 0.0  # the usual seconds until the response, while few requests are active
@@ -66,38 +66,38 @@ class Queue:
 
 
 class Capacity:
-    """Counts the active requests and the places: here for the worker and each path, and in `queue` for the view.
+    """Counts the active requests and the slots: here for the worker and each path, and in `queue` for the view.
 
     Not thread-safe.
     """
 
     def __init__(self, threads: int) -> None:
         self.active: set[Ticket] = set()
-        self.places_by_path = Counter[str]()
+        self.slots_by_path = Counter[str]()
         self._threads = threads
         # The number of active requests whose views are not async.
         self._active_threads = 0
         # A site with one thread may not be thread-safe, so no request may start beside one that waits.
-        self._free_places = _PLACES_OF_WORKER * threads if threads > 1 else 1
+        self._free_slots = _SLOTS_OF_WORKER * threads if threads > 1 else 1
 
     def choose(self, queue: Queue, candidates: Iterator[Ticket]) -> Ticket | None:
         """Return the first of these requests for which there is room."""
         if queue.oldest().view.is_async:
             # An async view holds no thread while it waits.
             return next(candidates)
-        # A view that hangs must leave places for the others, so it takes about half of the free ones at most.
-        if queue.with_place >= min(_PLACES_OF_VIEW * self._threads, self._free_places):
+        # A view that hangs must leave slots for the others, so it takes about half of the free ones at most.
+        if queue.with_slot >= min(_SLOTS_OF_VIEW * self._threads, self._free_slots):
             return None
-        limit = self._places_of_path(queue)
+        limit = self._slots_of_path(queue)
         if limit == 0:
             return None
         for ticket in candidates:
-            if self.places_by_path[ticket.path] < limit:
+            if self.slots_by_path[ticket.path] < limit:
                 return ticket
         return None
 
-    def _places_of_path(self, queue: Queue) -> int:
-        """Return the number of places that each path of this view may have now."""
+    def _slots_of_path(self, queue: Queue) -> int:
+        """Return the number of slots that each path of this view may have now."""
         if self._active_threads < self._threads:
             # Endless loops on one path must leave some CPU time to the others.
             if queue.long_computations >= _LONG_COMPUTATIONS_OF_PATH:
@@ -125,19 +125,19 @@ class Capacity:
         if not ticket.view.is_async:
             self._active_threads -= 1
 
-    def take_place(self, ticket: Ticket, queue: Queue) -> None:
-        ticket.has_place = True
-        queue.with_place += 1
-        self._free_places -= 1
-        self.places_by_path[ticket.path] += 1
+    def take_slot(self, ticket: Ticket, queue: Queue) -> None:
+        ticket.has_slot = True
+        queue.with_slot += 1
+        self._free_slots -= 1
+        self.slots_by_path[ticket.path] += 1
 
-    def free_place(self, ticket: Ticket, queue: Queue) -> None:
-        if not ticket.has_place:
+    def free_slot(self, ticket: Ticket, queue: Queue) -> None:
+        if not ticket.has_slot:
             return
-        ticket.has_place = False
-        queue.with_place -= 1
-        self._free_places += 1
-        self.places_by_path[ticket.path] -= 1
+        ticket.has_slot = False
+        queue.with_slot -= 1
+        self._free_slots += 1
+        self.slots_by_path[ticket.path] -= 1
         # Visitors can request any number of paths, so the counter must not keep them.
-        if not self.places_by_path[ticket.path]:
-            del self.places_by_path[ticket.path]
+        if not self.slots_by_path[ticket.path]:
+            del self.slots_by_path[ticket.path]

@@ -28,7 +28,7 @@ class Ticket:
     held_until: float = 0.0  # the later deadline of a request that has waited for the start of this process
     arrived: float = 0.0  # the time at which the whole request was there, and began to wait
     began: float = 0.0  # 0 until the request may run
-    has_place: bool = False
+    has_slot: bool = False
     may_run_alone: bool = False  # other requests may wait for it (pace.py)
     is_timed: bool = True  # its CPU time counts for the cost of its view
     is_upgrade: bool = False  # the site may take over the connection, as for a WebSocket under WSGI

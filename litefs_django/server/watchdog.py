@@ -108,7 +108,7 @@ class Watchdog:
         """Return the seconds for which each request has been expected to end."""
         due_since = {}
         for ticket in self._gate.admitted():
-            if ticket.has_place and not ticket.is_upgrade:
+            if ticket.has_slot and not ticket.is_upgrade:
                 due_since[ticket] = ticket.began
             elif ticket.has_left():
                 # A stream, an async view or an upgraded connection may run forever, but not after its visitor has left.
@@ -117,9 +117,9 @@ class Watchdog:
         return {ticket: now - since for ticket, since in due_since.items()}
 
     def _is_blocked(self, ages: _Ages) -> bool:
-        """Return True if stuck requests of several views have all places, or if one has the only place."""
+        """Return True if stuck requests of several views have all slots, or if one has the only slot."""
         # Requests that compute take long because they share the processor.
-        stuck = [ticket for ticket in _older_than(STUCK, ages) if ticket.has_place and not self._gate.is_active(ticket)]
+        stuck = [ticket for ticket in _older_than(STUCK, ages) if ticket.has_slot and not self._gate.is_active(ticket)]
         if len(stuck) < self._gate.threads:
             return False
         views = {ticket.view.without_method for ticket in stuck}

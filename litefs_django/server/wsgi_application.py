@@ -13,7 +13,7 @@ from typing import Any
 
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.server.admission import PATIENCE
+from litefs_django.server.admission import OVERLOAD_TIMEOUT
 from litefs_django.server.buffers import BLOCK, Upload
 from litefs_django.server.guard import LINGER, UPLOAD_TIMEOUT, Guard, record_wait
 from litefs_django.server.request_head import WAITED, Head
@@ -29,7 +29,7 @@ _FIRST_DISCARD = 1024  # bytes in the first read of a refused body
 
 
 class Application:
-    """Receives the body, waits for a place, runs `site` in one of `threads`, and sends the response.
+    """Receives the body, waits for a slot, runs `site` in one of `threads`, and sends the response.
 
     A request arrives in one of two ways (wsgi_scheduler.py):
 
@@ -109,7 +109,7 @@ def _apply_decision(environ: Environ, ticket: Ticket) -> None:
     if not ticket.may_run:
         raise Abort(error_pages.OVERLOADED)
     # After a long wait, the visitor may have given up.
-    is_late = ticket.is_held or ticket.began > ticket.arrived + PATIENCE
+    is_late = ticket.is_held or ticket.began > ticket.arrived + OVERLOAD_TIMEOUT
     if is_late and ticket.has_left():
         raise Abort(error_pages.NOT_AVAILABLE)
 

@@ -110,7 +110,7 @@ class Response:
 
     def _produce(self) -> None:
         size = 0
-        can_pause = self._gate.threads > 1  # a download must not keep the only place
+        can_pause = self._gate.threads > 1  # a download must not keep the only slot
         for data in self._result:
             size += len(data)
             self._ticket.is_download = size >= BLOCK

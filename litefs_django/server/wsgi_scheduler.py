@@ -26,8 +26,8 @@ from litefs_django.system.threads import Loop
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 # Seconds, after which gunicorn's own limit for a silent connection begins.
-_PATIENCE = 30.0
-_PATIENCE_AT_STOP = 1.0
+_SILENCE_TIMEOUT = 30.0
+_SILENCE_TIMEOUT_AT_STOP = 1.0
 
 
 class Scheduler(Executor):
@@ -140,10 +140,10 @@ class _FirstBytes:
             self._silent[connection.fileno()] = _Silent(time.monotonic(), proceed)
 
     def _wait(self) -> None:
-        for descriptor, _ in self._poll.poll(_PATIENCE_AT_STOP):
+        for descriptor, _ in self._poll.poll(_SILENCE_TIMEOUT_AT_STOP):
             self._proceed(descriptor)
-        patience = _PATIENCE_AT_STOP if self._is_stopping() else _PATIENCE
-        limit = time.monotonic() - patience
+        timeout = _SILENCE_TIMEOUT_AT_STOP if self._is_stopping() else _SILENCE_TIMEOUT
+        limit = time.monotonic() - timeout
         with self._lock:
             expired = list(takewhile(lambda descriptor: self._silent[descriptor].since < limit, self._silent))
         for descriptor in expired:

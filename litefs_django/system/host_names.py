@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from litefs_django.system.addresses import keep_private
 from litefs_django.system.threads import run_in_thread
 
-_PATIENCE = 0.1  # seconds that a lookup may take before the last answer is used
+_LOOKUP_TIMEOUT = 0.1  # seconds that a lookup may take before the last answer is used
 
 _answers: dict[str, list[str]] = {}
 _lookups: dict[str, tuple[Future[list[str]], float]] = {}  # the last one of each name, and when it began
@@ -32,7 +32,7 @@ def is_address(host: str) -> bool:
 def resolve_in_advance(hosts: Iterable[str]) -> None:
     """Look up the names that a failover will need."""
     with suppress(RuntimeError):  # out of threads
-        wait([_look_up(host)[0] for host in hosts if not is_address(host)], _PATIENCE)
+        wait([_look_up(host)[0] for host in hosts if not is_address(host)], _LOOKUP_TIMEOUT)
 
 
 def resolve(host: str, timeout: float | None, *, only_private: bool = False) -> list[str]:
@@ -50,7 +50,7 @@ def _all_addresses(host: str, timeout: float | None) -> list[str]:
     try:
         lookup, began = _look_up(host)
         if host in _answers:
-            timeout = max(0.0, began + _PATIENCE - time.monotonic())
+            timeout = max(0.0, began + _LOOKUP_TIMEOUT - time.monotonic())
         return lookup.result(timeout)
     except (OSError, RuntimeError) as error:
         if host in _answers:

@@ -19,7 +19,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 _MIN_RETRY = 0.01  # seconds until a step that has failed runs again
-_PATIENCE = 5.0  # seconds of errors after which `failing_loops` reports a loop
+_FAILURE_TIMEOUT = 5.0  # seconds of errors after which `failing_loops` reports a loop
 
 # The loops whose last step has failed: since when, and the last error.
 _failing: dict[Loop, tuple[float, str]] = {}
@@ -97,7 +97,7 @@ def failing_loops() -> list[str]:
     return [
         f"The thread {loop.name} has been failing for {now - since:.0f} s ({text})."
         for loop, (since, text) in _failing.copy().items()
-        if now - since >= _PATIENCE
+        if now - since >= _FAILURE_TIMEOUT
     ]
 
 

@@ -28,8 +28,8 @@ from statistics import median
 from typing import Any
 
 from tests.support.machine import wait_until
-from tests.system.deploy.crowd import MAX_CONNECTIONS, PATIENCE, Crowd, Visit
-from tests.system.deploy.crowd_requests import FILL, PLACES, STORE, add_pages
+from tests.system.deploy.crowd import MAX_CONNECTIONS, VISIT_TIMEOUT, Crowd, Visit
+from tests.system.deploy.crowd_requests import FILL, SLOTS, STORE, add_pages
 from tests.system.deploy.machines import Machines, debian_mirror, fill_with_wheels, image
 from tests.system.deploy.memory import GIGABYTE
 from tests.system.deploy.project import DOMAIN, Project, request, start_pebble
@@ -93,8 +93,8 @@ def rising_crowd(machines: Machines, server: str, page: str) -> dict[str, Any]:
     starts = []
     groups = []
     # Visitors outlast the burst: they need the most memory then, and no new handshakes.
-    with Crowd(machines, patience=BURST + PATIENCE) as crowd:
-        capacity = crowd.capacity(1, path, {"waits": PLACES[server], "computes": 2, "reads": 8}[page])
+    with Crowd(machines, timeout=BURST + VISIT_TIMEOUT) as crowd:
+        capacity = crowd.capacity(1, path, {"waits": SLOTS[server], "computes": 2, "reads": 8}[page])
         if page == "reads":  # at its rates, the handshakes would take a whole core
             crowd.open_connections(MAX_CONNECTIONS, 1)
         cpu_before = time.process_time()
@@ -114,7 +114,7 @@ def rising_crowd(machines: Machines, server: str, page: str) -> dict[str, Any]:
 
 def _summarize(groups: Sequence[Sequence[Visit]], starts: Sequence[float], capacity: float) -> dict[str, Any]:
     visits = [visit for group in groups for visit in group]
-    answers = [visit.ended for visit in visits if visit.status == 200 and visit.seconds <= PATIENCE]
+    answers = [visit.ended for visit in visits if visit.status == 200 and visit.seconds <= VISIT_TIMEOUT]
 
     def served(start: float, end: float) -> float:
         return sum(start < ended <= end for ended in answers) / (end - start) / capacity
@@ -168,7 +168,7 @@ def _small_pages(crowd: Crowd) -> list[Visit]:
 
 
 def _median_ms(visits: Sequence[Visit]) -> float:
-    return 1000 * median(visit.seconds if visit.status == 200 else PATIENCE for visit in visits)
+    return 1000 * median(visit.seconds if visit.status == 200 else VISIT_TIMEOUT for visit in visits)
 
 
 def run(servers: Sequence[str], pages: Sequence[str]) -> Iterator[dict[str, Any]]:

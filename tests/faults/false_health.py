@@ -6,7 +6,7 @@ from tests.faults.rounds import Round, at_once
 from tests.support.node import Node
 from tests.support.visitor import Outcome, now
 
-PATIENCE = 15.0  # seconds without a write through a node
+WRITE_TIMEOUT = 15.0  # seconds without a write through a node
 
 
 def watch_health(play: Round, verdicts: list[bool]) -> None:
@@ -15,7 +15,7 @@ def watch_health(play: Round, verdicts: list[bool]) -> None:
 
     def fails(node: Node) -> bool:
         last = max((write.ended for write in play.acknowledged() if write.asked == node.name), default=began)
-        return now() > max(last, began) + PATIENCE
+        return now() > max(last, began) + WRITE_TIMEOUT
 
     while not play.stopping.wait(0.5):
         if not (failing := [node for node in nodes if fails(node)]):

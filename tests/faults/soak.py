@@ -24,7 +24,7 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TextIO
 
-from tests.faults.false_health import PATIENCE
+from tests.faults.false_health import WRITE_TIMEOUT
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
 from tests.faults.rounds import WRITES
@@ -227,7 +227,7 @@ def main() -> int | str:
         finally:
             print(f"\n--seed {options.seed}\n\n{table(soak.rounds)}", flush=True)
     verdicts = [verdict for play in soak.rounds for verdict in play.verdicts]
-    print(f"After {PATIENCE:g} s without a write, {sum(verdicts)} of {len(verdicts)} statuses were healthy.")
+    print(f"After {WRITE_TIMEOUT:g} s without a write, {sum(verdicts)} of {len(verdicts)} statuses were healthy.")
     find_not_linearizable(history_path.read_text())  # prints a summary
     return int(any(found.problems for found in soak.rounds))
 

@@ -38,8 +38,8 @@ logger = logging.getLogger(__name__)
 # Seconds that an acquire waits for the positions of other nodes, at most.
 MAX_WAIT = 0.2
 # Seconds and round trips that a node waits for a preferred one, or for missing transactions.
-_PATIENCE = 1.0
-_PATIENCE_TRIPS = 4
+_PREFERENCE_TIMEOUT = 1.0
+_PREFERENCE_TRIPS = 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
 # Seconds that a standby waits for a running node that may have more: after its own restart, or the primary's stop.
@@ -207,17 +207,17 @@ class Candidacy:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
 
         Otherwise, fetch the transactions that other nodes have and this one lacks. There are two limits: one call waits
-        for MAX_WAIT, and all calls of an election leave the lease to a preferred node for `patience` seconds.
+        for MAX_WAIT, and all calls of an election leave the lease to a preferred node for `timeout` seconds.
         """
         member = self.member
         until = now() + MAX_WAIT
         while member.state.lease is None:
             layout = member.layout
-            patience = _PATIENCE + _PATIENCE_TRIPS * layout.farthest(member.name)
-            is_patient = self._seconds_free() < patience
-            has_better = is_patient and any(self._is_preferred(name) for name in layout.candidates)
+            timeout = _PREFERENCE_TIMEOUT + _PREFERENCE_TRIPS * layout.farthest(member.name)
+            may_wait = self._seconds_free() < timeout
+            has_better = may_wait and any(self._is_preferred(name) for name in layout.candidates)
             if not has_better:
-                has_fetched = await self._fetch_from_next(patience)
+                has_fetched = await self._fetch_from_next(timeout)
                 if has_fetched:
                     continue
                 if not self._may_be_behind(layout):
@@ -261,11 +261,11 @@ class Candidacy:
         theirs = self._last_known(hello)
         return theirs is None or not is_behind(theirs, self._txids or {})
 
-    async def _fetch_from_next(self, patience: float) -> bool:
+    async def _fetch_from_next(self, timeout: float) -> bool:
         """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
         own = self.positions
         # This node may have waited that long for a preferred one. It has as long again to begin fetching.
-        if own is None or self._seconds_free() > 2 * patience:
+        if own is None or self._seconds_free() > 2 * timeout:
             return False
         ahead = self._find_nodes_ahead(_last_txids(own))
         if not ahead:
@@ -273,7 +273,7 @@ class Candidacy:
         source = max(ahead, key=lambda name: sum(ahead[name].values()))
         self._fetched_from.add(source)
         grants = self.member.state.grants
-        may_apply_more = await self.fetch(source, grant=grants, positions=own, txids=ahead[source], timeout=patience)
+        may_apply_more = await self.fetch(source, grant=grants, positions=own, txids=ahead[source], timeout=timeout)
         if may_apply_more:
             self.inexact_start = grants + 1
         await self._announce()

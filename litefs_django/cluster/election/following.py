@@ -1,4 +1,4 @@
-"""Decides when this node's LiteFS may replicate from the primary, and tells how far it has got."""
+"""Decides when this node's LiteFS may replicate from the primary, and tells how far it has replicated."""
 
 from __future__ import annotations
 

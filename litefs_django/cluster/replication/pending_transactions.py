@@ -10,16 +10,16 @@ from litefs_django.ipc.node_file import NOT_WAITING, boottime_ns
 from litefs_django.litefs.positions import Position, Positions, RecentPositions
 
 # Readers pause by the age of the wait (DESIGN.md, "Readers make room"). These limits restart that age. They depend on
-# _PATIENCE, _LONG_PAUSE and _CYCLE in db/backends/sqlite3/reading/making_room.py.
+# _SLOW_READ_TIMEOUT, _LONG_PAUSE and _CYCLE in db/backends/sqlite3/reading/making_room.py.
 
 # A new transaction restarts a wait of this age, because an event may have been missed. It equals _CYCLE, so that the
 # restart does not make long pauses more frequent.
 _MAX_WAIT_NS = 10_000_000_000
 # Any applied transaction restarts a wait of this age, so that the next long pause for further ones comes after
-# _PATIENCE, and not after _CYCLE. It lies near the end of the first long pause (_PATIENCE + _LONG_PAUSE).
+# _SLOW_READ_TIMEOUT, and not after _CYCLE. It lies near the end of the first long pause, which takes _LONG_PAUSE.
 _CATCHING_UP_NS = 3_000_000_000
-# A promptly applied transaction restarts a wait of this age. It must be below _PATIENCE, or steady writes would cause
-# a long pause of all reads.
+# A promptly applied transaction restarts a wait of this age. It must be below _SLOW_READ_TIMEOUT, or steady writes
+# would cause a long pause of all reads.
 _STEADY_NS = 800_000_000
 # A transaction is prompt if LiteFS applies it within this time after its arrival: no slow read has delayed it.
 _PROMPT_NS = 100_000_000

@@ -43,7 +43,7 @@ _COLLECT_UNAWAITED = 0.2
 # Seconds after which a write to the spool counts as hanging. The primary's next heartbeat comes after one second.
 _HANGING = 0.9
 # Seconds that a standby waits for LiteFS before new reads on its node have to wait.
-_PATIENCE = 1.0
+_APPLY_TIMEOUT = 1.0
 
 
 class ReceiptSender:
@@ -70,7 +70,7 @@ class ReceiptSender:
     def do_commits_wait(self) -> bool:
         """True if this standby has been unable to confirm a transaction for a while, because LiteFS has to apply it."""
         is_standby = self.member.name in self.member.state.in_sync.receivers
-        return is_standby and monotonic() > self._keeper.awaiting_since + _PATIENCE
+        return is_standby and monotonic() > self._keeper.awaiting_since + _APPLY_TIMEOUT
 
     async def review(self, applied: Positions) -> None:
         """Correct `received` after a replay has found nothing in the spool that continues LiteFS's positions."""

@@ -44,13 +44,13 @@ class State(IntEnum):
     REFUSING = 2  # cannot be met: there is no standby, and this node must not save alone
 
 
-# The words on a node without the file. They have no place for a database.
+# The words on a node without the file. They have no slot for a database.
 _NO_FILE = private_words(_FIRST + 1)
 _NO_FILE[_STATE] = State.ALONE
 
 
 def _find(words: memoryview, database: str) -> int | None:
-    """Return the place of a database's digest, or the first free one; None if there is none. Its TXID follows it."""
+    """Return the slot of a database's digest, or the first free one; None if there is none. Its TXID follows it."""
     digest = name_digest(database)
     for at in range(_FIRST, len(words) - 1, 2):
         if words[at] in (digest, 0):
@@ -156,7 +156,7 @@ class ReceivedFile:
         words = self._words
         return (boottime_ns() - words[_REFUSING_SINCE]) / 1e9 if words[_STATE] == State.REFUSING else None
 
-    def has_place(self, database: str) -> bool:
+    def has_slot(self, database: str) -> bool:
         """Return False if other databases fill the file, so that a commit to this one would wait forever."""
         words = self._words
         return not words[_GRANT] or not words[_LAST_DATABASE] or _find(words, database) is not None

@@ -63,7 +63,7 @@ def lower(cursor: Any, *, is_atomic: bool) -> bool:
     missing = [name for name in last_ids if name not in existing and not name.startswith(sequences.OURS)]
     _unknown_to_site.update(missing)
     next_ids = _find_marked(last_ids) | dict.fromkeys(missing, 1)
-    # These marked tables have got a row with a higher id since, so they are no longer new.
+    # These marked tables now have a row with a higher id, so they are no longer new.
     for table in _with_prefix(last_ids, _USED).keys() - next_ids.keys():
         _unmark(cursor, table)
     # Without a transaction, visitors could get the lower ids.
@@ -98,7 +98,7 @@ def rename(cursor: Any, old: str, new: str) -> None:
 
 
 def finish(cursor: Any) -> None:
-    """After a run of migrations, unmark the tables that have got their first rows. Later ones get new ids."""
+    """After a run of migrations, unmark the tables that have received their first rows. Later ones get new ids."""
     _unknown_to_site.clear()
     restore(cursor)  # a migration without a transaction may have been interrupted
     for table, next_id in _with_prefix(sequences.read(cursor), _NEXT).items():
@@ -107,7 +107,7 @@ def finish(cursor: Any) -> None:
 
 
 def _find_marked(last_ids: dict[str, int]) -> dict[str, int]:
-    """Return the next ids of the marked tables, except those that have got a row with a higher id since."""
+    """Return the next ids of the marked tables, except those that now have a row with a higher id."""
     found = {}
     for table, used in _with_prefix(last_ids, _USED).items():
         last = last_ids.get(table, 0)

@@ -19,7 +19,7 @@ _NO_WRITES = (Rule.NO_MAJORITY, Rule.WRITES_REFUSED, Rule.WRITES_FAIL)
 
 
 class Terminated(KeyboardInterrupt):
-    """The process has got SIGTERM."""
+    """The process has received SIGTERM."""
 
 
 @contextmanager

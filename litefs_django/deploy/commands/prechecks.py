@@ -65,7 +65,7 @@ def run_prechecks(
                 clearance.dns.check()
             with refusals.collecting():
                 _check_times(cluster, clearance)
-    _check_secrets(deployment, clearance, has_consent=replaces_secrets)  # after the step, because it may ask
+    _check_secrets(deployment, clearance, has_approval=replaces_secrets)  # after the step, because it may ask
     return clearance
 
 
@@ -202,7 +202,7 @@ def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Seque
             )
 
 
-def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_consent: bool) -> None:
+def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_approval: bool) -> None:
     """Name the variables that change, and ask before one is lost."""
     deployed = clearance.deployed
     if clearance.checked is None or deployed is None:
@@ -220,7 +220,7 @@ def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_consent:
         console.note(f"{env_file} changes these variables: {', '.join(changed)}")
     if losses := deployed.losses(new, key_names):
         problem = f"{env_file} may be an old file. It would {'; and '.join(losses)}."
-        if has_consent:
+        if has_approval:
             console.note(f"Warning: {problem}")
         elif clearance.refusals or not console.agrees(f"{problem}\nDeploy nevertheless"):
             clearance.refusals.add(

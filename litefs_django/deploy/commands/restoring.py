@@ -203,7 +203,7 @@ class Restore:
         self._console.note(IN_THE_DATA)
         is_begun = self.last.action == "restore" and not self.last.is_done and self.last.target == release.id
         secrets = OldSecrets.find(self._cluster, self.current, release.id)
-        secrets.confirm(self._console, has_consent=replaces_secrets or is_begun)
+        secrets.confirm(self._console, has_approval=replaces_secrets or is_begun)
         self._console.confirm_loss(f"Replace the site's data, and keep the present data on {self.primary.name}")
 
     def _try_migrations(self, current: Release, *, will_apply: bool) -> None:

@@ -178,7 +178,7 @@ def _is_address(host: str) -> bool:
 
 
 def _disconnect(descriptor: int, inode: int) -> None:
-    if os.fstat(descriptor).st_ino == inode:  # otherwise, another file has got this descriptor
+    if os.fstat(descriptor).st_ino == inode:  # otherwise, another file now has this descriptor
         with socket.socket(fileno=os.dup(descriptor)) as connection:
             connection.shutdown(socket.SHUT_RDWR)
 

@@ -53,7 +53,7 @@ class _Opening:
         self._release = release
         self._domains = domains
         self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate, by the last `_read_missing`
-        self._copied: set[tuple[Machine, str]] = set()  # each machine and domain that has got a copy
+        self._copied: set[tuple[Machine, str]] = set()  # each machine and domain that has received a copy
         self._postponed: set[Machine] = set()  # those that may not order again yet
 
     def run(self) -> None:

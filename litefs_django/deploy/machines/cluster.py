@@ -46,7 +46,7 @@ class Cluster:
         self.status = NOT_RUNNING
         self.is_abandoning = False  # True once the owner has given up the lost machines (commands/removing.py)
         self._console = console
-        self._take_lock: Callable[[Machine], None] | None = None  # None unless `connect` has got a stack
+        self._take_lock: Callable[[Machine], None] | None = None  # None unless `connect` was called with a stack
 
     def connect(self, stack: ExitStack | None = None) -> None:
         """Read the facts of the machines. With a `stack`, lock them until it closes."""
@@ -78,7 +78,7 @@ class Cluster:
         return None
 
     def lock(self, machine: Machine) -> None:
-        """Lock a machine with this command's token, also again after a reboot. `connect` must have got a stack."""
+        """Lock a machine with this command's token, also again after a reboot. Call `connect` with a stack first."""
         assert self._take_lock is not None
         self._take_lock(machine)
 

@@ -54,7 +54,7 @@ class DeployedSecrets:
         return sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
 
     def losses(self, new: Mapping[str, str], key_names: Collection[str]) -> list[str]:
-        """Return the changes that need the owner's consent. The site takes its SECRET_KEY from one of `key_names`."""
+        """Return the changes that need the owner's approval. The site takes its SECRET_KEY from one of `key_names`."""
         changed = self.changed(new)
         old = self.variables
         removed = [name for name in changed if old.get(name) and not new.get(name)]

@@ -39,19 +39,19 @@ def is_caddy_running(machine: Machine) -> bool:
 def visit_site(
     cluster: Cluster,
     release: Release,
-    patience: float = 0.0,
+    timeout: float = 0.0,
     *,
     has_new_records: bool = False,
     hanging: Collection[Machine] = (),
 ) -> Report:
-    """Visit each machine that is not `hanging`, and check DNS. A page that is down gets `patience` seconds."""
+    """Visit each machine that is not `hanging`, and check DNS. A page that is down gets `timeout` seconds."""
     machines = [machine for machine in cluster.data_nodes if machine not in hanging]
-    visits = cluster.each(lambda machine: _visit_machine(cluster, machine, release, patience), machines)
+    visits = cluster.each(lambda machine: _visit_machine(cluster, machine, release, timeout), machines)
     places = {machine.name: found for machine, found in visits.items()}
     states = dns_status.read_states(cluster) if cluster.deploy.dns else []
     if cluster.deploy.balancer:
         through_dns = PublicSide((cluster.data_nodes or cluster.machines)[0], None)
-        places["the balancer"] = _visit(through_dns, release, patience, may_be_closed=False)
+        places["the balancer"] = _visit(through_dns, release, timeout, may_be_closed=False)
     records = compare_records(cluster, domains_of(release), states)
     if has_new_records:  # this computer's resolver may have the old ones in its cache
         unseen = [f"This computer does not see the new records of {domain} yet." for domain in records.lost]
@@ -68,17 +68,17 @@ def visit_site(
     return Report([*problems, *unshared.flaws.values()], [*warnings, *unshared.warnings], records.wrong)
 
 
-def _visit_machine(cluster: Cluster, machine: Machine, release: Release, patience: float) -> Findings:
+def _visit_machine(cluster: Cluster, machine: Machine, release: Release, timeout: float) -> Findings:
     side = PublicSide(machine, public_address(machine, release.domain))
     # A machine behind a balancer need not accept other visitors.
-    found = _visit(side, release, patience, may_be_closed=cluster.deploy.balancer)
+    found = _visit(side, release, timeout, may_be_closed=cluster.deploy.balancer)
     if not side.is_reached and not is_caddy_running(machine):
         # As in litefs_status, which lacks this problem if the node is down.
         return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
     return found
 
 
-def _visit(side: PublicSide, release: Release, patience: float, *, may_be_closed: bool) -> Findings:
+def _visit(side: PublicSide, release: Release, timeout: float, *, may_be_closed: bool) -> Findings:
     found = Findings()
 
     def try_once() -> bool:
@@ -88,7 +88,7 @@ def _visit(side: PublicSide, release: Release, patience: float, *, may_be_closed
             found = Findings(warnings=["Not reachable directly, so the site was checked through its domain."])
         return not found.is_down
 
-    wait_for(try_once, patience, pause=1)
+    wait_for(try_once, timeout, pause=1)
     return found
 
 

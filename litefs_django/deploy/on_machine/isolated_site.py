@@ -26,7 +26,7 @@ from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation, Ref
 from litefs_django.deploy.on_machine import admin_visit
 from litefs_django.deploy.on_machine.trial import Page, check_page, running_server
 
-_PATIENCE = 60.0  # seconds after which a refusal ends a command, which may be waiting for a service in a loop
+_REFUSAL_TIMEOUT = 60.0  # seconds after which a refusal ends a command, which may be waiting for a service in a loop
 _POLL_INTERVAL = 0.05
 
 
@@ -171,7 +171,7 @@ class IsolatedSite:
         command = [*ISOLATED_PYTHON, "manage.py", *arguments]
         variables = os.environ | self._variables
         # This uses the wall clock, because the time of a refusal is that of a file.
-        end_of_patience = time.time() + _PATIENCE
+        refusal_deadline = time.time() + _REFUSAL_TIMEOUT
         # The task's own stdout is for its result.
         output = subprocess.DEVNULL if is_quiet else sys.stderr
         with subprocess.Popen(command, env=variables, stdout=output, stderr=output) as process:
@@ -180,7 +180,7 @@ class IsolatedSite:
                     process.kill()
                     raise DeployError(f"The migrations need more than the {free} that the disk has free.")
                 refused_at = self._isolation.last_refusal_time()
-                if refused_at is not None and refused_at > end_of_patience:
+                if refused_at is not None and refused_at > refusal_deadline:
                     process.kill()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_POLL_INTERVAL)

@@ -16,7 +16,7 @@ from litefs_django.health.rules import Problem, Rule
 from litefs_django.system.systemd import next_run
 
 _VERSION = "1"
-_PATIENCE = 600.0  # seconds; a frequent command may miss some runs
+_RUN_TIMEOUT = 600.0  # seconds; a frequent command may miss some runs
 
 
 class Run(NamedTuple):
@@ -77,7 +77,7 @@ def overdue_runs(commands: Mapping[str, str], node: str) -> Iterator[Problem]:
 
 
 def _is_overdue(unit: str, began: int) -> bool:
-    if time.time() <= began + _PATIENCE:
+    if time.time() <= began + _RUN_TIMEOUT:
         return False
     timer = (layout.UNITS / f"{unit}.timer").read_text()  # from templates/scheduled.timer
     times = re.findall("^OnCalendar=(.+)", timer, re.MULTILINE)

@@ -160,7 +160,7 @@ class ServerRunner:
         self._last_release: Path | None = None  # of the last server; readers use it, also after that has stopped
         self._reader: subprocess.Popen[bytes] | None = None
         self._reader_source = ReaderSource.UNSET  # kept after a failed start, so that it is not repeated
-        self._ending: list[subprocess.Popen[bytes]] = []  # have got SIGTERM, but still run
+        self._ending: list[subprocess.Popen[bytes]] = []  # have received SIGTERM, but still run
         self._preloaded: dict[_Step, Preloaded] = {}  # those that are still paused
         self._owes_copies = False  # True if the deploy leaves the reader's copies to this process
         self._order = self._receive_order()  # the one that is being carried out

@@ -178,7 +178,7 @@ class WaitingRoom:
         try:
             source, target = await asyncio.open_unix_connection(self._server)
         except OSError:
-            # The refusal says that nothing was saved. That is certain only while the server has got nothing.
+            # The refusal says that nothing was saved. That is certain only while the server has received nothing.
             await _refuse(request)
             return
         with closing(target):

@@ -68,7 +68,7 @@ class SettingsFile:
         if base_module(self.text) == layout.SETTINGS_MODULE:
             raise DeployError(f"{self.path} imports production's machines and backup. Import the site's own settings.")
         deploy, loaded = self._load(checkout, self.env_file)
-        if deploy.env_file != self.env_file:  # the file computes ENV_FILE, so it has got the wrong variables
+        if deploy.env_file != self.env_file:  # the file computes ENV_FILE, so it has received the wrong variables
             return self._load(checkout, deploy.env_file)
         return deploy, loaded
 

@@ -17,13 +17,13 @@ from litefs_django.deploy.common.authority import has_own_authority
 from litefs_django.deploy.records.plan import Verdict
 
 INTERVAL = 2.0  # seconds between two visits of an address
-PATIENCE = 15.0  # without a page, until an address is down
+DOWN_TIMEOUT = 15.0  # without a page, until an address is down
 RETURN_DELAY = 30.0  # without a failure, until it is steady; doubles if it goes down repeatedly
 _LONGEST_DELAY = 1800.0
 _MEMORY = 6 * 3600.0  # a removal lengthens the delay for this long
 _TIMEOUT = 4.0
 _CERTIFICATE_INTERVAL = 60.0
-_RECENT = PATIENCE / 2  # without a page from any address for this long, none is blamed
+_RECENT = DOWN_TIMEOUT / 2  # without a page from any address for this long, none is blamed
 # A machine that is cut off from the primary shows old pages, and saves nothing.
 _PATH = "/litefs/serving?lag=10s"
 _HOST = f"visit{layout.HOST_SUFFIX}"  # no domain, so the last block of templates/public.Caddyfile answers
@@ -35,7 +35,7 @@ class History:
 
     def __init__(self, now: float) -> None:
         self.passed_at = -inf  # the last visit that got a page
-        self._blameless_at = now  # the last pass or excuse; PATIENCE counts from here
+        self._blameless_at = now  # the last pass or excuse; DOWN_TIMEOUT counts from here
         self._passes_since: float | None = None  # the first pass since the last failure, if any
         self._was_steady = False  # since it was last down
         self._departures: list[float] = []  # when it went down after it had been steady
@@ -56,7 +56,7 @@ class History:
     def judge(self, now: float) -> Verdict:
         """Return the verdict, and record a departure. Each one delays the return, so that the records do not flap."""
         self._departures = [departure for departure in self._departures if now - departure < _MEMORY]
-        if now - self._blameless_at >= PATIENCE:
+        if now - self._blameless_at >= DOWN_TIMEOUT:
             if self._was_steady:
                 self._departures.append(now)
             self._was_steady = False

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 # Seconds.
 _LOOK_INTERVAL = 10.0  # between two questions to the name servers
 _EAGER_TIME = 120.0  # after the name servers have begun to differ, in which they are asked at each tick
-_PATIENCE = 600.0  # until a difference between the name servers and the provider is a problem
+_PROPAGATION_TIMEOUT = 600.0  # until a difference between the name servers and the provider is a problem
 _TAKEOVER = 120.0  # after a change of the primary, in which a request of the former one may still arrive
 _FIRST_RETRY = 5.0
 _LONGEST_QUICK_RETRY = 60.0
@@ -115,7 +115,7 @@ class DomainKeeper:
     def error(self) -> str:
         """The problem to report, or ""."""
         differs_since = self._differs_since
-        if differs_since is None or time.monotonic() - differs_since <= _PATIENCE:
+        if differs_since is None or time.monotonic() - differs_since <= _PROPAGATION_TIMEOUT:
             return self._backoff.error
         listed = self._listed
         return f"the provider lists {describe(listed.records if listed else ())}, but {self._answers}"

@@ -142,7 +142,7 @@ class DnsSetup:
         return bool(self._handovers)
 
     def announce(self) -> None:
-        """Print the changes that need the owner's consent."""
+        """Print the changes that need the owner's approval."""
         for domain, listing in self._handovers.items():
             listed = {record.address: record for record in listing.records}
             changes = []
@@ -161,7 +161,7 @@ class DnsSetup:
             self._console.note("\n".join(lines))
 
     def confirm(self) -> None:
-        """Get the owner's consent for the new domains."""
+        """Get the owner's approval for the new domains."""
         if not self._handovers:
             return
         self._console.confirm("Make these changes, and let the machines manage the records")

@@ -22,7 +22,7 @@ from litefs_django.system.threads import run_in_thread
 from litefs_django.system.waiting import wait_for
 
 _SETTLE_TIME = 10.0  # seconds
-_PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
+_PAGE_TIMEOUT = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
 _OLD_CONNECTIONS = 0.75  # a stopping server still answers on Caddy's idle connections; see `keepalive` in the Caddyfile
 # Waiting does not end these problems.
 _LASTING = {
@@ -53,7 +53,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         cluster.mark_as_done()
         is_new = dns is not None and dns.has_new_domains
         time.sleep(max(0.0, earliest_visit - time.monotonic()))
-        visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE, has_new_records=is_new))
+        visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_TIMEOUT, has_new_records=is_new))
         stored = run_in_thread(lambda: _as_stored(cluster, release))
         settle(cluster)
         workers = health.worker_problems(cluster, release)

@@ -27,7 +27,7 @@ class History:
         last = cluster.intent or _intent_of_links(facts)
         self.last = last
         self.is_switched = facts.generation == last.generation  # True if any machine has its switch
-        # A pinned machine may have got another release without a switch.
+        # A pinned machine may have received another release without a switch.
         if facts.last_served and not self.is_switched:
             self.deployed = facts.last_served
         else:

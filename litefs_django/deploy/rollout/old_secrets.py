@@ -65,11 +65,11 @@ class OldSecrets:
             )
         return lines
 
-    def confirm(self, console: Console, *, has_consent: bool) -> None:
-        """Name the changes. Raise DeployError if an earlier value would return without the owner's consent."""
+    def confirm(self, console: Console, *, has_approval: bool) -> None:
+        """Name the changes. Raise DeployError if an earlier value would return without the owner's approval."""
         for line in self.describe():
             console.note(line)
-        if self.returning and not has_consent and not console.agrees("Use the earlier values again"):
+        if self.returning and not has_approval and not console.agrees("Use the earlier values again"):
             raise DeployError(
                 f"Canceled. To go back with the earlier value of {', '.join(self.returning)}, add --replace-secrets."
             )

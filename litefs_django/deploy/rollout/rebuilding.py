@@ -92,7 +92,7 @@ def check_restored(cluster: Cluster, console: Console, release: Release, *, repl
     found = primary.task(release.id, "inspect_restored", generated_key=primary.facts.secret_key)
     _check_migrations(console, found)
     if cluster.newest is None:  # otherwise, a witness has survived, and the deploy has compared its secrets
-        _check_key(console, found["has_same_key"], cluster.deploy.env_file, has_consent=replaces_secrets)
+        _check_key(console, found["has_same_key"], cluster.deploy.env_file, has_approval=replaces_secrets)
 
 
 def _check_migrations(console: Console, found: dict[str, Any]) -> None:
@@ -116,15 +116,15 @@ def _check_migrations(console: Console, found: dict[str, Any]) -> None:
     )
 
 
-def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, has_consent: bool) -> None:
+def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, has_approval: bool) -> None:
     """Ask before the site starts with another SECRET_KEY. `has_same_key` is None if the backup does not show it."""
     if has_same_key is None:
         console.note(f"Warning: the backup does not show whether the site had this SECRET_KEY. {_COST_OF_NEW_KEY}")
-        if not has_consent:
+        if not has_approval:
             console.confirm("Start the site with this key")
     elif not has_same_key:
         console.note(f"Warning: the backup's data was used with another SECRET_KEY. {_COST_OF_NEW_KEY}")
-        if not has_consent and not console.agrees("Start the site with this key nevertheless"):
+        if not has_approval and not console.agrees("Start the site with this key nevertheless"):
             raise DeployError(
                 f"{_NOT_STARTED} Put the site's last SECRET_KEY into {env_file}, and deploy again. If that key is lost "
                 "or has leaked, add --replace-secrets."

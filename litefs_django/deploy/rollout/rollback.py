@@ -78,8 +78,8 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
             "so it needs your confirmation in a terminal."
         )
         console.insist(problem, "Go further back")
-    has_consent = replaces_secrets or history.is_rolling_back  # the first run has asked before it stored its intent
-    OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=has_consent)
+    has_approval = replaces_secrets or history.is_rolling_back  # the first run has asked before it stored its intent
+    OldSecrets.find(cluster, history.deployed, target).confirm(console, has_approval=has_approval)
     # A deploy that has pinned the machines may have moved the uploads, although it has not switched.
     present = last.target if last.action == DEPLOY and is_any_pinned(cluster) else history.deployed
     for id in dict.fromkeys([history.deployed, present]):
@@ -219,10 +219,10 @@ def _plan(history: History, links: Links, way: WayBack, primary: Machine) -> Int
 def _confirm(console: Console, way: WayBack, intent: Intent, failed: FailedDeploy | None) -> None:
     """Print what happens to the migrations. Raise DeployError unless they may be unapplied."""
     if failed is not None:
-        needing_consent = [name for name in way.names if name in way.own_code or name not in failed.migrations]
-        if needing_consent:
+        need_approval = [name for name in way.names if name in way.own_code or name not in failed.migrations]
+        if need_approval:
             raise DeployError(
-                f"These migrations stay applied unless you use `litefs_deploy rollback`: {', '.join(needing_consent)}. "
+                f"These migrations stay applied unless you use `litefs_deploy rollback`: {', '.join(need_approval)}. "
                 "They run your own code or SQL, or an earlier deploy has applied them."
             )
     if way.names:

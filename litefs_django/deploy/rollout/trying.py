@@ -61,7 +61,7 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
             found = cluster.each(try_on, machines)
         except DeployError as error:
             raise as_failed_trial(error) from error
-        if cluster.primary in found:  # a replica may have got its page from the primary's release
+        if cluster.primary in found:  # a replica may have received its page from the primary's release
             health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
     for result in found.values():
         _warn(console, result.untried)
@@ -217,7 +217,7 @@ def report_rehearsal(cluster: Cluster, console: Console, release: Release, found
 
 
 def _announce_hold(cluster: Cluster, console: Console, seconds: float) -> list[str]:
-    """Say how long visitors will wait. Return the warnings, which need the owner's consent."""
+    """Say how long visitors will wait. Return the warnings, which need the owner's approval."""
     if serves_reads(cluster):
         what = "writes"
         console.note(f"Writes will wait for about {math.ceil(seconds)} s. Pages that only read are served meanwhile.")

@@ -188,7 +188,7 @@ class Cycle(Watch):
     def _avoid_last_primary(self, groups: Sequence[Sequence[str]]) -> Sequence[Sequence[str]]:
         """Try each group first without a node that has recently lost the role: it may have the same defect."""
         last_primary = self._preference.previous
-        if time.monotonic() >= self._preference.changed_at + HandoverPause.CALM:
+        if time.monotonic() >= self._preference.changed_at + HandoverPause.COOL_DOWN:
             return groups
         ordered: list[Sequence[str]] = []
         for names in groups:

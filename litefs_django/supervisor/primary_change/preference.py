@@ -48,7 +48,7 @@ class HandoverPause:
 
     FIRST = 60.0  # seconds
     GROWTH = 10
-    CALM = 300.0  # seconds without a defect, after which the handovers are forgotten
+    COOL_DOWN = 300.0  # seconds without a defect, after which the handovers are forgotten
 
     def __init__(self) -> None:
         self.began = 0.0
@@ -57,7 +57,7 @@ class HandoverPause:
         self._last_defect = 0.0
 
     def observe_defect(self, now: float) -> None:
-        if now > self._last_defect + self.CALM:
+        if now > self._last_defect + self.COOL_DOWN:
             self.until = 0.0
             self._length = 0.0
         self._last_defect = now

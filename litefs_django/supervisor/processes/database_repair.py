@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 # Seconds.
 _INTERVAL = 1.0  # between two steps
 _BUSY_INTERVAL = 0.25  # the same while there is damage
-_PATIENCE = 3.0  # until an obstacle is logged: most end with the next election
+_OBSTACLE_TIMEOUT = 3.0  # until an obstacle is logged: most end with the next election
 _RETRY = 60.0  # until a LiteFS that has refused a database is started again: the error may have been temporary
 
 
@@ -136,7 +136,7 @@ class DatabaseRepair(Watch):
             self._obstacle_since = time.monotonic()
         if obstacle is None:
             self._logged_obstacle = None
-        elif obstacle != self._logged_obstacle and time.monotonic() > self._obstacle_since + _PATIENCE:
+        elif obstacle != self._logged_obstacle and time.monotonic() > self._obstacle_since + _OBSTACLE_TIMEOUT:
             self._logged_obstacle = obstacle
             logger.error("cannot replace the damaged database: %s", obstacle)
 

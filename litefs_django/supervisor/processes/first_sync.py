@@ -24,7 +24,7 @@ _INTERVAL = 1.0  # seconds between two requests, and their timeout
 _MEGABYTE = 1e6
 _NO_PRIMARY = "a primary"
 # Seconds for a primary to appear. After that, this node serves reads from its own copy.
-_PATIENCE = 10.0
+_PRIMARY_TIMEOUT = 10.0
 
 
 def wait_until_synced(config: SupervisorConfig, litefs: LiteFSProcess) -> Generator[str, None, bool]:
@@ -49,7 +49,7 @@ def wait_until_synced(config: SupervisorConfig, litefs: LiteFSProcess) -> Genera
                 copied = progress.copied
             yield f"waiting for {missing}{copied} {elapsed}"
             can_serve = report.is_up and not litefs.repair.is_damaged
-            if can_serve and time.monotonic() > progress.alone_since + _PATIENCE:
+            if can_serve and time.monotonic() > progress.alone_since + _PRIMARY_TIMEOUT:
                 return False
     finally:
         progress.stop()

@@ -6,7 +6,7 @@ import math
 import re
 from typing import Literal
 
-_PATIENCE = 30.0  # seconds of retries after which one is shown; a failover takes less
+_RETRY_TIMEOUT = 30.0  # seconds of retries after which one is shown; a failover takes less
 _QUIET = 10.0  # seconds without a retry that end a series
 
 
@@ -86,7 +86,7 @@ class RoutineLines:
         if now - self._last_retry > _QUIET:
             self._hidden_since = now
         self._last_retry = now
-        if now - self._hidden_since < _PATIENCE:
+        if now - self._hidden_since < _RETRY_TIMEOUT:
             return "DEBUG"
         self._hidden_since = now
         return "INFO"

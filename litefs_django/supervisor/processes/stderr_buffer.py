@@ -13,7 +13,7 @@ from collections.abc import Callable
 from litefs_django.system.threads import Loop
 
 _CAPACITY = 256 << 10  # bytes
-_PATIENCE = 1.0  # seconds without progress, after which stderr counts as blocked
+_WRITE_TIMEOUT = 1.0  # seconds without progress, after which stderr counts as blocked
 
 
 class StderrBuffer:
@@ -34,7 +34,7 @@ class StderrBuffer:
             return
         with self._changed:
             while len(self._pending) >= _CAPACITY:
-                is_blocked = self._dropped > 0 or not self._changed.wait(_PATIENCE)
+                is_blocked = self._dropped > 0 or not self._changed.wait(_WRITE_TIMEOUT)
                 if is_blocked:
                     self._dropped += lines.count(b"\n")
                     return

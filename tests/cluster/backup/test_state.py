@@ -49,7 +49,7 @@ def test_outage(start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.
     (tmp_path / "backup").rename(tmp_path / "away")
     (tmp_path / "backup").touch()
     add_names(primary, "not stored")
-    monkeypatch.setattr(backup_health, "_PATIENCE", 3.0)
+    monkeypatch.setattr(backup_health, "_INTERRUPTION_TIMEOUT", 3.0)
     primary.wait_for(lambda: "The backup of" in problems(primary), "the problem is reported")
     (tmp_path / "backup").unlink()
     (tmp_path / "away").rename(tmp_path / "backup")

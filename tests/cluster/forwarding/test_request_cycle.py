@@ -97,7 +97,7 @@ def test_only_the_visitors_own_request_is_forwarded(site: Cluster) -> None:
         assert ran_on(replica.fetch("GET", f"/{view}/?name={view}")) == primary.name
     assert authors(primary) == ["abatch", "batch", "preview"]
     assert not replica.found("inner status")
-    primary.wait_for(lambda: len(primary.found("inner status 200")) == 3, "each view has got its response once")
+    primary.wait_for(lambda: len(primary.found("inner status 200")) == 3, "each view has received its response once")
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from tests.support.pages import add_author, assert_not_saved, authors, held, ran
 CONFIG = """
 from litefs_django.server import admission
 admission.BURST = 0.0
-admission.PATIENCE = 1.0
+admission.OVERLOAD_TIMEOUT = 1.0
 admission._PERIOD = 0.1
 from litefs_django.server import watchdog
 watchdog.HUNG, watchdog._INTERVAL = 3.0, 0.1
@@ -67,7 +67,7 @@ def test_a_view_that_hangs_in_a_transaction_is_ended(site: Cluster) -> None:
 
 
 @pytest.mark.parametrize("worker", ["wsgi", pytest.param("asgi", marks=pytest.mark.slow)])
-def test_more_writes_wait_than_the_worker_has_places(
+def test_more_writes_wait_than_the_worker_has_slots(
     cluster: Cluster, serve: Serve, tmp_path: Path, worker: str
 ) -> None:
     replica = cluster.replica

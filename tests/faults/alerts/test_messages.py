@@ -55,7 +55,7 @@ class Owner:
         assert len(self.recipients.mails) == len(self.recipients.posts) == self._count, self.recipients.mails
 
     def start_nodes(self) -> None:
-        """Wait until the cluster has been healthy for longer than the short CALM."""
+        """Wait until the cluster has been healthy for longer than the short COOL_DOWN."""
         self.hurry.unlink()
         self.cluster.start()
         self.wait_for_heartbeat(5)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.faults import actions
-from tests.faults.false_health import PATIENCE
+from tests.faults.false_health import WRITE_TIMEOUT
 from tests.faults.rounds import Round, empty_disk
 from tests.faults.soaking.ledgers import Ledgers
 from tests.support.node import Node
@@ -72,7 +72,7 @@ def start_slow_copy(play: Round, ledgers: Ledgers) -> Node:
 
 
 def _check_write(play: Round, ledgers: Ledgers, node: Node, database: str) -> None:
-    deadline = now() + PATIENCE
+    deadline = now() + WRITE_TIMEOUT
     while True:
         call = ledgers.call(ledgers.servers[node], "transfer", database)
         if now() > deadline:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from tests.faults.false_health import PATIENCE
+from tests.faults.false_health import WRITE_TIMEOUT
 from tests.faults.faults import KINDS, NOTICED, RESTART
 from tests.faults.soaking.activities import ACTIVITIES, MIGRATION
 from tests.faults.soaking.ledgers import TENANTS
@@ -25,7 +25,7 @@ KILLED_DIRECTORIES = "killed-directories"
 OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE, READERS, KILLED_DIRECTORIES)
 
 _PAIRS = 8  # of simultaneous faults, per pass through all kinds
-_LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
+_LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (WRITE_TIMEOUT + 3, WRITE_TIMEOUT + 10)]  # of a fault, in seconds
 # Their effect depends most on the moment, so every other round has one of them.
 _SUDDEN = ("network: one node cut off", "network: one node sends nothing", "kill: litefs", POWER_CUT, SWITCHOVER)
 # After these, the primary may never return.

@@ -39,7 +39,7 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 # More than a worker queues. Without a limit, handshakes delay this process, and each delay causes more handshakes.
 MAX_CONNECTIONS = 4000
-PATIENCE = 10.0  # seconds until a visitor gives up
+VISIT_TIMEOUT = 10.0  # seconds until a visitor gives up
 # In place of a status.
 GAVE_UP = 0
 BROKEN = -1
@@ -65,8 +65,8 @@ class Visit:
 
 
 class Crowd(CleanedUp):
-    def __init__(self, machines: Machines, patience: float = PATIENCE) -> None:
-        self._patience = patience
+    def __init__(self, machines: Machines, timeout: float = VISIT_TIMEOUT) -> None:
+        self._timeout = timeout
         self._machines = machines
         self._tls = ssl.create_default_context(cafile=machines.directory / "root.pem")
         self._idle: dict[int, list[Connection]] = defaultdict(list)
@@ -196,7 +196,7 @@ class Crowd(CleanedUp):
         writer = None
         body = f"text={text}" if text else ""
         try:
-            async with asyncio.timeout(self._patience), self._free_connections:
+            async with asyncio.timeout(self._timeout), self._free_connections:
                 while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
                     idle.pop()[1].transport.abort()
                 reader, writer = idle.pop() if idle else await self._connect(number)

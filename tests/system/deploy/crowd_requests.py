@@ -15,7 +15,7 @@ FILL = "/crowd/fill/"  # a POST creates the rows for /crowd/reads/
 FILE_SIZE = 8_000_000  # bytes of a slow download; more than the buffers on its way
 UPLOAD_SIZE = 6_000_000  # bytes; the first half arrives at once, so 200 of them do not fit in memory
 
-PLACES = {"wsgi": 16, "asgi": 192}  # requests of one path that a worker runs at once
+SLOTS = {"wsgi": 16, "asgi": 192}  # requests of one path that a worker runs at once
 
 _STEP = 16_000  # bytes per second of a slow transfer
 _DOWNLOADS = (("/crowd/served/", ""), ("/crowd/served/", "Range: bytes=0-\r\n"), ("/crowd/opened/", ""))

@@ -33,7 +33,7 @@ BY_NAME = 0  # in place of a machine's number: any one that the domain points to
 
 _ASKS_ON_A_BUSY_MACHINE = "they get the status 503, and nothing is saved.\nContinue? [y/N] "
 _PREPARING = ("Checking the ", "Installing ", "Trying ", "Comparing ")
-# The header "Entry" names the first machine whose server has got a request. The view runs on the primary.
+# The header "Entry" names the first machine whose server has received a request. The view runs on the primary.
 _WSGI_ENTRY = """
 def application(environ, start_response, site=application):
     environ.setdefault("HTTP_ENTRY", os.environ.get("NODE", ""))
@@ -143,7 +143,7 @@ def alert_variables(token: str) -> str:
 
 
 def received(machines: Machines, path: str) -> str:
-    """Return the requests that the receiver has got for this path."""
+    """Return the requests that have reached the receiver for this path."""
     return "".join(re.findall(f"(?m)^/{path} .*\n", (machines.directory / "received").read_text()))
 
 

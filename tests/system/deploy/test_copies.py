@@ -14,7 +14,7 @@ from tests.system.deploy.saved_site import FIRST, MODELS, add_data_and_secrets, 
 
 COPIES = "/var/lib/litefs-site/copies"
 UPLOAD = "/srv/litefs-site/current/run cat media/a.txt"
-CONSENT = ("--noinput", "--accept-data-loss")
+APPROVAL = ("--noinput", "--accept-data-loss")
 
 
 @pytest.mark.exhaustive
@@ -40,23 +40,23 @@ def test_restores_without_a_backup(project: Project, machines: Machines) -> None
     request(machines, 1, text="before the migration")
     assert "--accept-data-loss" in project.deploy("--noinput", code=1)
     assert "before-migration" not in project.deploy("restore")
-    (before_migration,) = re.findall(r"litefs_deploy restore (\S+)`", project.deploy(*CONSENT))
+    (before_migration,) = re.findall(r"litefs_deploy restore (\S+)`", project.deploy(*APPROVAL))
     request(machines, 1, text="after the migration")
     assert {daily, before_migration} <= set(project.deploy("restore").split())
 
     assert "--accept-data-loss" in project.deploy("restore", before_migration, "--noinput", code=1)
-    output = project.deploy("restore", before_migration, *CONSENT)
+    output = project.deploy("restore", before_migration, *APPROVAL)
     assert output.endswith("Healthy.\n")
     assert "first deploy code with the migrations guestbook.0002_no_note" in output
     assert (page(machines, 1)["release"], texts(machines, 2)[-1]) == (1, "before the migration")
-    assert "already restored" in project.deploy("restore", before_migration, *CONSENT, code=1)
+    assert "already restored" in project.deploy("restore", before_migration, *APPROVAL, code=1)
 
     machines.run(1, "/srv/litefs-site/current/run rm media/a.txt")
-    output = project.deploy("restore", daily, *CONSENT)
+    output = project.deploy("restore", daily, *APPROVAL)
     assert "before the migration" not in texts(machines, 3)
     assert machines.run(3, UPLOAD).strip() == "an upload"
 
     (undo,) = re.findall(r"To undo this restore, and all writes after it, run: .* restore (\S+)", output)
-    assert project.deploy("restore", undo, *CONSENT).endswith("Healthy.\n")
+    assert project.deploy("restore", undo, *APPROVAL).endswith("Healthy.\n")
     assert texts(machines, 1)[-1] == "before the migration"
     assert machines.ssh(2, UPLOAD).returncode != 0

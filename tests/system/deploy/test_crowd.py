@@ -12,19 +12,19 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import GAVE_UP, Crowd, Visit
-from tests.system.deploy.crowd_requests import PLACES, STORE, WAITS, add_pages
+from tests.system.deploy.crowd_requests import SLOTS, STORE, WAITS, add_pages
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.memory import GIGABYTE
 from tests.system.deploy.project import Project, alert_variables, received, request, visitors
 from tests.system.deploy.saved_site import FIRST, page, primary
 
 ALL = (1, 2, 3)
-SECONDS = 2  # of the page: it takes few visitors, and so little CPU time, to fill all places
+SECONDS = 2  # of the page: it takes few visitors, and so little CPU time, to fill all slots
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("memory", [GIGABYTE], ids=["1GB"])
-@pytest.mark.parametrize("server", PLACES)
+@pytest.mark.parametrize("server", SLOTS)
 def test_busiest_day(project: Project, machines: Machines, server: str) -> None:
     machines.preinstall()
     machines.boot(*ALL)
@@ -35,8 +35,8 @@ def test_busiest_day(project: Project, machines: Machines, server: str) -> None:
     project.write(".env.production", f"WEB_CONCURRENCY=1\n{alert_variables('busy')}")
     if server == "asgi":
         project.append("mysite/settings.py", 'ASGI_APPLICATION = "mysite.asgi.application"')
-        # Filling the default number of places on three machines needs more than two cores.
-        project.append(".env.production", f"GUNICORN_CMD_ARGS=--threads={PLACES['wsgi']}")
+        # Filling the default number of slots on three machines needs more than two cores.
+        project.append(".env.production", f"GUNICORN_CMD_ARGS=--threads={SLOTS['wsgi']}")
     assert project.deploy(*FIRST, "--no-copy-data").endswith("Healthy.\n")
     serve_slow_visitors(machines)
     stay_up(machines)
@@ -51,7 +51,7 @@ def overload(machines: Machines, *numbers: int) -> Iterator[list[Visit]]:
 
     At the end, check that each write is saved or not, as its response says.
     """
-    capacity = PLACES["wsgi"] / SECONDS
+    capacity = SLOTS["wsgi"] / SECONDS
     path = f"{WAITS}?seconds={SECONDS}"
     with Crowd(machines) as crowd:
         crowd.open_connections(80, *numbers)

@@ -98,7 +98,7 @@ def test_migration_and_interrupted_rollback(deployed: Project, machines: Machine
 
 
 def check_web_server(machines: Machines) -> None:
-    """The first machine has got its Caddy from the deploy. test_web_server.py has more."""
+    """The first machine has received its Caddy from the deploy. test_web_server.py has more."""
     assert "IncompleteRead" in request(machines, 1, "/export/")[1]
     assert "ct count over" in machines.run(1, "nft list table inet litefs_connections")
 

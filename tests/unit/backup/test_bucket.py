@@ -202,11 +202,11 @@ def test_restore_outlasts_errors(node: Node, server: Imitation, tmp_path: Path, 
     node.tick()
     numbers = count()
     server.fault = lambda request: error(503, "SlowDown") if request.kind == kind and 1 < next(numbers) < 10 else None
-    assert restored(BackupStore(node.store.url, patience=60), tmp_path / "restored") == node.state
+    assert restored(BackupStore(node.store.url, retry_timeout=60), tmp_path / "restored") == node.state
     server.requests.clear()
     server.fault = lambda request: error(403, "AccessDenied")
     with pytest.raises(BackupError, match="AccessDenied"):
-        restored(BackupStore(node.store.url, patience=60), tmp_path / "restored")
+        restored(BackupStore(node.store.url, retry_timeout=60), tmp_path / "restored")
     # Another test may probe this port, with a request that names no file.
     assert len([request for request in server.requests if request != ("GET", "")]) == 1
 

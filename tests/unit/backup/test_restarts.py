@@ -137,7 +137,7 @@ def test_owner_follows_an_old_image(node: Node) -> None:
     assert isinstance(second.error, Refused)
 
 
-def test_consent_is_only_for_the_own_primary(node: Node) -> None:
+def test_approval_is_only_for_the_own_primary(node: Node) -> None:
     second = node.replica("second")
     clone = second.copy("clone")
     node.write()

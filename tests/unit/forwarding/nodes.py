@@ -47,7 +47,7 @@ urlpatterns: list[Any] = []
 
 
 class Site:
-    """Visitors reach web1. Each node in `script` is the primary until it has got one request; the last one stays."""
+    """Visitors reach web1. Each node in `script` is the primary until it receives one request; the last one stays."""
 
     def __init__(self, settings: Any, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self.script: list[tuple[str | None, Answer]] = [("web2", answers)]

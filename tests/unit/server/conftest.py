@@ -18,15 +18,15 @@ import pytest
 from tests.support.applications import web_server
 from tests.support.machine import free_ports, wait_until
 
-PLACES = 4
+THREADS = 4
 _CONFIG = f"""
 from litefs_django.server import admission
 admission.BURST = 0.0
-admission.PATIENCE = 1.0
+admission.OVERLOAD_TIMEOUT = 1.0
 admission._PERIOD = 0.1
 from litefs_django.server import buffers, guard, watchdog
 buffers._SHARED_MEMORY, buffers._MAX_FILE, buffers._RESERVE_FOR_RESPONSES = 1 << 20, 40 << 20, 0
-watchdog._INTERVAL, watchdog._REPORT_EVERY, watchdog.MANY = 0.1, 1, {PLACES}
+watchdog._INTERVAL, watchdog._REPORT_EVERY, watchdog.MANY = 0.1, 1, {THREADS}
 {{}}
 from litefs_django.server import asgi
 asgi._CONNECTIONS = 1
@@ -41,7 +41,7 @@ class Server:
         (directory / "run").mkdir()
         (directory / "events").touch()
         (directory / "config.py").write_text(_CONFIG.format(config))
-        command = [*web_server(kind, f"127.0.0.1:{self.port}", threads=PLACES), f"--config={directory}/config.py"]
+        command = [*web_server(kind, f"127.0.0.1:{self.port}", threads=THREADS), f"--config={directory}/config.py"]
         variables = {"DJANGO_SETTINGS_MODULE": "tests.unit.server.site", "SITE_PATH": str(directory)}
         with (directory / "log").open("w") as log:
             self.process = subprocess.Popen(

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from litefs_django.server import admission, watchdog
-from litefs_django.server.admission import BURST, PATIENCE, Gate
+from litefs_django.server.admission import BURST, OVERLOAD_TIMEOUT, Gate
 from litefs_django.server.routes import View
 from litefs_django.server.ticket import Ticket
 
@@ -16,11 +16,11 @@ MAX_WAITING = 200
 
 
 class Site:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, places: int = 4) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, threads: int = 4) -> None:
         self.now = 1000.0
         self.load = 1.0  # of each running request
         self.is_behind = False
-        self.gate = Gate(places, MAX_WAITING, 100, lambda: self.is_behind)
+        self.gate = Gate(threads, MAX_WAITING, 100, lambda: self.is_behind)
         self.running: list[Ticket] = []
         self.refused: list[Ticket] = []
         monkeypatch.setattr(admission, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=lambda _: None))
@@ -61,7 +61,7 @@ class Site:
 
     def overload(self) -> None:
         self.visit("a", 5)
-        self.wait(BURST + PATIENCE + 0.25)
+        self.wait(BURST + OVERLOAD_TIMEOUT + 0.25)
         self.refused.pop()
 
 
@@ -71,7 +71,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Site:
 
 
 def test_views_and_their_paths_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(monkeypatch, places=1)
+    site = Site(monkeypatch, threads=1)
     site.visit("a1", 4)
     site.visit("a2")
     site.visit("b", 2)
@@ -112,9 +112,9 @@ def test_new_connections_come_before_more_threads(site: Site) -> None:
     assert len(site.running) == 4
 
 
-@pytest.mark.parametrize(("places", "expected"), [(4, [8, 8, 4, 2, 1, 1]), (1, [1, 0, 0, 0, 0, 0])])
-def test_views_that_hang_leave_places(monkeypatch: pytest.MonkeyPatch, places: int, expected: list[int]) -> None:
-    site = Site(monkeypatch, places)
+@pytest.mark.parametrize(("threads", "expected"), [(4, [8, 8, 4, 2, 1, 1]), (1, [1, 0, 0, 0, 0, 0])])
+def test_views_that_hang_leave_slots(monkeypatch: pytest.MonkeyPatch, threads: int, expected: list[int]) -> None:
+    site = Site(monkeypatch, threads)
     site.load = 0
     for view in "abcdef":
         for number in range(10):
@@ -136,7 +136,7 @@ def test_only_a_lasting_overload_is_refused(site: Site) -> None:
 
 
 def test_a_crawler_does_not_starve_a_popular_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(monkeypatch, places=1)
+    site = Site(monkeypatch, threads=1)
     for path in ("a1", "a", "a2", "a3"):
         site.visit(path)
     site.wait(4)
@@ -165,7 +165,7 @@ def test_a_full_queue_is_an_overload(site: Site) -> None:
 def test_in_a_long_queue_the_newest_goes_first(
     monkeypatch: pytest.MonkeyPatch, paths: tuple[str, str], seconds: int, first: int
 ) -> None:
-    site = Site(monkeypatch, places=1)
+    site = Site(monkeypatch, threads=1)
     site.visit("a")
     tickets = [site.enqueue(Ticket(View("a"), path)) for path in paths]
     site.wait(seconds)
@@ -176,7 +176,7 @@ def test_in_a_long_queue_the_newest_goes_first(
 def test_the_wait_on_another_node_counts_only_in_an_overload(site: Site) -> None:
     site.overload()
     site.visit("b")
-    forwarded = [site.enqueue(Ticket(View(view), view, waited_before=PATIENCE - 1)) for view in "ab"]
+    forwarded = [site.enqueue(Ticket(View(view), view, waited_before=OVERLOAD_TIMEOUT - 1)) for view in "ab"]
     site.wait(1.5)
     assert site.refused == forwarded[:1]
 
@@ -212,7 +212,7 @@ def test_a_crowd_on_a_heavy_page_gets_few_threads(site: Site, monkeypatch: pytes
 
 
 def test_many_active_requests_count_as_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(monkeypatch, places=30)
+    site = Site(monkeypatch, threads=30)
     site.visit("a", 20)
     site.wait(BURST)
     site.visit("a", 11)
@@ -221,7 +221,7 @@ def test_many_active_requests_count_as_a_queue(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_endless_loops_do_not_take_all_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(monkeypatch, places=16)
+    site = Site(monkeypatch, threads=16)
     for _ in range(10):
         site.visit("a1")
         site.wait(3)
@@ -233,7 +233,7 @@ def test_endless_loops_do_not_take_all_threads(monkeypatch: pytest.MonkeyPatch) 
 def test_an_overload_gets_many_threads_only_if_its_page_waits(
     monkeypatch: pytest.MonkeyPatch, seconds: float, expected: int
 ) -> None:
-    site = Site(monkeypatch, places=40)
+    site = Site(monkeypatch, threads=40)
     monkeypatch.setattr(Ticket, "cpu_time", lambda _: 0.005)
     site.visit("a")
     site.now += seconds
@@ -244,7 +244,7 @@ def test_an_overload_gets_many_threads_only_if_its_page_waits(
     assert len(site.running) == expected
 
 
-def test_a_parked_request_leaves_its_place_and_returns(site: Site) -> None:
+def test_a_parked_request_leaves_its_slot_and_returns(site: Site) -> None:
     site.visit("a", 5)
     first = site.running[0]
     with site.gate.parked(first):
@@ -252,7 +252,7 @@ def test_a_parked_request_leaves_its_place_and_returns(site: Site) -> None:
         assert first not in site.gate.admitted(), "the watchdog would count it as hanging"
         site.wait(100)
     assert first in site.gate.admitted()
-    assert (first.has_place, first.began) == (True, site.now)
+    assert (first.has_slot, first.began) == (True, site.now)
 
 
 def test_a_request_that_ends_while_it_is_parked_stays_closed(site: Site) -> None:
@@ -263,7 +263,7 @@ def test_a_request_that_ends_while_it_is_parked_stays_closed(site: Site) -> None
 
 
 def test_nothing_starts_beside_a_parked_request_with_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = Site(monkeypatch, places=1)
+    site = Site(monkeypatch, threads=1)
     site.visit("a")
     with site.gate.parked(site.running[0]):
         site.visit("b")

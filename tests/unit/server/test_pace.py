@@ -15,7 +15,7 @@ STEP = 0.002  # seconds between two responses
 
 class BusySite(Site):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, method: str = "GET") -> None:
-        super().__init__(monkeypatch, places=16)
+        super().__init__(monkeypatch, threads=16)
         self.path = f"{method} /"
         self.cpu_time = 0.0
         monkeypatch.setattr(pace, "time", SimpleNamespace(process_time=lambda: self.cpu_time))

@@ -21,23 +21,23 @@ import pytest
 
 from litefs_django.ipc import overload
 from tests.support.applications import web_server
-from tests.unit.server.conftest import PLACES, Server, Start
+from tests.unit.server.conftest import THREADS, Server, Start
 from tests.unit.server.site import PIECE
 
 BODY = os.urandom(3 << 20)
 DIGEST = hashlib.sha256(BODY).hexdigest().encode()
 
 
-def hang(server: Server, path: str, count: int = PLACES) -> None:
+def hang(server: Server, path: str, count: int = THREADS) -> None:
     began = server.count("began")
     for _ in range(count):
         server.send(path)
     server.wait_for_events("began", began + count)
 
 
-def test_slow_uploads_take_no_place(start: Start) -> None:
+def test_slow_uploads_take_no_slot(start: Start) -> None:
     server = start("")
-    uploads = [server.send("/digest/", "POST", BODY[: 2 << 20], Content_Length=len(BODY)) for _ in range(3 * PLACES)]
+    uploads = [server.send("/digest/", "POST", BODY[: 2 << 20], Content_Length=len(BODY)) for _ in range(3 * THREADS)]
     assert server.response(server.send("/digest/", "POST", BODY, Content_Length=len(BODY))).read() == DIGEST
     assert server.count("began digest") == 1
     server.wait_for(lambda: len(_unnamed_files(server)) == len(uploads), "the bodies are on the disk")
@@ -60,7 +60,7 @@ def test_the_site_runs_in_its_warm_threads(start: Start) -> None:
     for upload in uploads:
         upload.send(b"x")
     pages = [server.send("/") for _ in range(40)]
-    assert len({server.response(each).read() for each in uploads + pages}) <= PLACES + 2
+    assert len({server.response(each).read() for each in uploads + pages}) <= THREADS + 2
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
@@ -104,9 +104,9 @@ def test_a_worker_survives_the_limit_on_threads(start: Start) -> None:
     assert server.worker == worker
 
 
-def test_malformed_and_pipelined_requests_keep_no_place(start: Start) -> None:
+def test_malformed_and_pipelined_requests_keep_no_slot(start: Start) -> None:
     server = start("")
-    for _ in range(2 * PLACES):
+    for _ in range(2 * THREADS):
         assert server.get("/", **{"Bad(name": "a"}).status == 400
     connection = server.send("/", "GET", b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
     with connection.sock.makefile("rb") as stream:
@@ -123,15 +123,15 @@ def test_limits_apply_below_a_forced_script_name(start: Start) -> None:
 
 def test_event_streams_do_not_wait_for_each_other(start: Start) -> None:
     server = start("admission._IDLE_LOAD = -1")
-    assert {server.get("/events/?gate").status for _ in range(3 * PLACES)} == {200}
+    assert {server.get("/events/?gate").status for _ in range(3 * THREADS)} == {200}
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
 def test_an_upgraded_connection_does_not_hang(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.2, 0.1")
-    for _ in range(PLACES):
+    for _ in range(THREADS):
         server.send("/other/socket/", Upgrade="websocket", Connection="upgrade")
-    server.wait_for_events("began socket", PLACES)
+    server.wait_for_events("began socket", THREADS)
     hang(server, "/wait/a/", 1)
     server.wait_for(lambda: "1 of GET /wait/" in server.log, "the later request is logged")
     assert "GET /other/" not in server.log
@@ -140,7 +140,7 @@ def test_an_upgraded_connection_does_not_hang(start: Start) -> None:
 def test_a_worker_that_stops_refuses_what_it_cannot_start(start: Start) -> None:
     """The refusal is due 4 s before the kill, because gunicorn's worker may notice a signal a second late."""
     timeout = "def on_starting(arbiter): arbiter.cfg.set('graceful_timeout', 8)"
-    server = start(f"admission.BURST, admission.PATIENCE = 600, 4\n{timeout}")
+    server = start(f"admission.BURST, admission.OVERLOAD_TIMEOUT = 600, 4\n{timeout}")
     hang(server, "/wait/a/")
     waiting = server.send("/wait/a/")
     assert server.get("/").status == 200
@@ -192,12 +192,12 @@ def test_a_proxy_can_send_the_rest_of_a_refused_upload(start: Start) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("view", ["large", "stream"])
-def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str) -> None:
+def test_slow_downloads_take_no_slot_and_little_memory(start: Start, view: str) -> None:
     """The view ends, with any read transaction of its stream, before the visitor has read anything."""
     server = start("from litefs_django.server import tuning\ntuning._MANY_DOWNLOADS = 1")
     pieces = 600
     before, downloads = server.worker.memory_info().rss, []
-    for count in range(1, PLACES + 3):
+    for count in range(1, THREADS + 3):
         downloads.append(server.get(f"/{view}/{pieces}/"))
         server.wait_for_events(f"ended {view}", count)
     server.wait_for(lambda: server.worker.memory_info().rss < before + 2 * len(PIECE) * pieces, "the memory is free")
@@ -209,7 +209,7 @@ def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str)
 def test_streams_and_files(start: Start) -> None:
     server = start("guard.DOWNLOAD_TIMEOUT = 2.0")
     endless = server.get(f"/stream/{10**9}/")
-    streams = [(server.get(f"/stream/{pieces}/?gate"), pieces) for pieces in [1, 9] * PLACES]
+    streams = [(server.get(f"/stream/{pieces}/?gate"), pieces) for pieces in [1, 9] * THREADS]
     for stream, pieces in streams:
         assert stream.read(len(PIECE) * pieces) == PIECE * pieces
     server.open_gate()
@@ -261,7 +261,7 @@ def test_websockets_have_no_limits(start: Start) -> None:
 
     async def echo() -> None:
         async with aiohttp.ClientSession() as session:
-            sockets = [await session.ws_connect(f"ws://127.0.0.1:{server.port}/wait/a/") for _ in range(3 * PLACES)]
+            sockets = [await session.ws_connect(f"ws://127.0.0.1:{server.port}/wait/a/") for _ in range(3 * THREADS)]
             for each in sockets:
                 await each.send_bytes(PIECE * 3)
                 assert await each.receive_bytes() == PIECE * 3
@@ -295,7 +295,7 @@ def test_the_sites_own_pages_under_litefs_have_limits(
     start: Start, litefs: dict[str, object], name: str, is_probe: bool
 ) -> None:
     server = start(f"from django.conf import settings\nsettings.LITEFS |= {litefs}")
-    hang(server, f"/litefs/{name}", PLACES + 1 if is_probe else PLACES)
+    hang(server, f"/litefs/{name}", THREADS + 1 if is_probe else THREADS)
     assert is_probe or server.get(f"/litefs/{name}").status == 503
 
 
@@ -313,10 +313,10 @@ def test_a_view_that_waits_harms_nobody_else(start: Start) -> None:
     assert slowest == "GET /wait/<name>/ (tests.unit.server.site.wait_for_gate)"
     server.open_gate()
     assert server.get("/wait/a/").status == 200
-    assert server.count("began a") == PLACES + 1
+    assert server.count("began a") == THREADS + 1
 
 
-def test_a_request_that_has_waited_for_the_start_is_patient(start: Start) -> None:
+def test_a_request_that_has_waited_for_the_start_may_wait_longer(start: Start) -> None:
     began = int(time.time()) - 2
     server = start("")
     ready = int(time.time())
@@ -324,11 +324,11 @@ def test_a_request_that_has_waited_for_the_start_is_patient(start: Start) -> Non
     held = server.send("/wait/a/", X_Request_Start=began)
     assert server.get("/wait/a/", X_Request_Start=ready).status == 503
     server.open_gate()
-    assert server.response(held).read() == b"", "the primary would have no patience left"
+    assert server.response(held).read() == b"", "the primary would have no time left"
 
 
 def test_a_forwarded_request_does_not_wait_twice(start: Start) -> None:
-    server = start("admission.PATIENCE = guard.PATIENCE = 600\nadmission.BURST = -600")
+    server = start("admission.OVERLOAD_TIMEOUT = guard.OVERLOAD_TIMEOUT = 600\nadmission.BURST = -600")
     hang(server, "/wait/a/")
     first = server.send("/wait/a/")
     assert server.get("/wait/a/", Litefs_Waited=600).status == 503
@@ -387,12 +387,12 @@ def test_a_slow_download_does_not_keep_a_single_thread(start: Start) -> None:
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
 def test_threads(start: Start) -> None:
-    server = start("admission.PATIENCE = guard.PATIENCE = 30")
+    server = start("admission.OVERLOAD_TIMEOUT = guard.OVERLOAD_TIMEOUT = 30")
     worker, uploads = server.worker, [server.send("/digest/", "POST", Content_Length=1) for _ in range(40)]
     server.wait_for(lambda: worker.num_threads() > len(uploads), "each connection has a thread")
     for upload in uploads:
         upload.close()
-    server.wait_for(lambda: worker.num_threads() < 4 * PLACES, "few threads keep their database connections")
+    server.wait_for(lambda: worker.num_threads() < 4 * THREADS, "few threads keep their database connections")
     assert server.get("/").read().endswith(b"False"), "the threads that a view starts would not finish at exit"
     hang(server, "/wait/a/")
     server.send("/wait/a/", X_Request_Start=int(time.time()) - 20).close()
@@ -402,7 +402,7 @@ def test_threads(start: Start) -> None:
     server.open_gate()
     assert server.response(last).status == 200
     assert server.process.wait() == 0
-    assert server.count("began a") == PLACES + 1, "the view has run for a visitor who has left"
+    assert server.count("began a") == THREADS + 1, "the view has run for a visitor who has left"
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
@@ -421,9 +421,9 @@ def test_silent_connections_need_no_thread(start: Start) -> None:
 
 
 @pytest.mark.parametrize("start", ["asgi"], indirect=True)
-def test_async_views_need_no_place(start: Start) -> None:
+def test_async_views_need_no_slot(start: Start) -> None:
     server = start("watchdog.STUCK = watchdog.SLOW = watchdog.HUNG = 0")
-    polls = [server.send("/poll/") for _ in range(10 * PLACES)]
+    polls = [server.send("/poll/") for _ in range(10 * THREADS)]
     server.wait_for_events("began poll", len(polls))
     server.open_gate()
     assert {server.response(poll).status for poll in polls} == {200}
@@ -433,14 +433,14 @@ def test_async_views_need_no_place(start: Start) -> None:
 def test_a_worker_with_hung_views_is_replaced(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.5, 1.0")
     worker = server.worker
-    hang(server, "/wait/a/", PLACES - 1)
+    hang(server, "/wait/a/", THREADS - 1)
     server.wait_for(lambda: "in wait_for_gate" in server.log, "the stack is logged")
     assert server.worker == worker
     visitor = server.send("/wait/a/")
-    server.wait_for_events("began a", PLACES)
+    server.wait_for_events("began a", THREADS)
     visitor.close()
     server.wait_for(lambda: not worker.is_running(), "the worker has ended")
-    assert f"Replacing the worker, because requests hang: {PLACES} of GET /wait/<name>/" in server.log
+    assert f"Replacing the worker, because requests hang: {THREADS} of GET /wait/<name>/" in server.log
     assert server.worker != worker
 
 
@@ -460,7 +460,7 @@ def test_a_worker_is_replaced_if_endless_loops_keep_it_busy(start: Start) -> Non
 @pytest.mark.exhaustive
 def test_a_stream_hangs_once_its_visitor_has_left(start: Start) -> None:
     server = start("watchdog.SLOW, watchdog.HUNG = 0.1, 0.5")
-    worker, visitors = server.worker, [server.send("/stream/1/?gate") for _ in range(PLACES)]
+    worker, visitors = server.worker, [server.send("/stream/1/?gate") for _ in range(THREADS)]
     responses = [server.response(visitor) for visitor in visitors]
     hang(server, "/wait/a/", 1)
     server.wait_for(lambda: "1 of GET /wait/" in server.log, "the later request is logged")

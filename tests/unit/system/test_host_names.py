@@ -29,7 +29,7 @@ class Resolver:
 def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     """It has answered once for web1."""
     monkeypatch.setattr(socket, "getaddrinfo", fake := Resolver())
-    for name, value in {"_answers": {}, "_lookups": {}, "_PATIENCE": 60.0}.items():
+    for name, value in {"_answers": {}, "_lookups": {}, "_LOOKUP_TIMEOUT": 60.0}.items():
         monkeypatch.setattr(host_names, name, value)
     host_names.resolve_in_advance(["web1"])
     yield fake
@@ -42,7 +42,7 @@ def test_new_address(resolver: Resolver) -> None:
 
 
 def test_hanging_dns(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_names, "_PATIENCE", 0.0)
+    monkeypatch.setattr(host_names, "_LOOKUP_TIMEOUT", 0.0)
     resolver.may_answer.clear()
     assert host_names.resolve("web1", None) == ["10.0.0.1"]
     with pytest.raises(TimeoutError, match="no answer from DNS for web2"):

@@ -58,7 +58,7 @@ def test_each_thread_and_task_has_a_test() -> None:
 def test_a_loop_continues_and_is_reported_while_it_fails(
     error: BaseException, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(threads, "_PATIENCE", 0.05)
+    monkeypatch.setattr(threads, "_FAILURE_TIMEOUT", 0.05)
     errors = [error]
 
     def step() -> None:

@@ -150,7 +150,7 @@ class ChangeDetector:
         return transactions <= 0 or is_too_far
 
     def detect_replacement(self) -> bool:
-        """True if a replica has got a snapshot since the last call, or SQLite has old pages. Raise sqlite3.Error."""
+        """True if a replica received a snapshot since the last call, or SQLite has old pages. Raise sqlite3.Error."""
         if self._seen is None or self._read_state() == self._seen:
             return False
         if self.has_jumped():

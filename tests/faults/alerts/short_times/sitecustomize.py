@@ -1,6 +1,7 @@
 """Shortens the times of alerts in a supervisor. Python imports this if it is on PYTHONPATH.
 
-Nodes do not start faster in a test. So PATIENCE and CALM are short only while the file LITEFS_TEST_HURRY exists.
+Nodes do not start faster in a test. So REPORT_TIMEOUT and COOL_DOWN are short only while the file LITEFS_TEST_HURRY
+exists.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ if "litefs_django.supervisor" in sys.orig_argv:
     from litefs_django.alerts import times
     from litefs_django.health import backup
 
-    times.INTERVAL = times.IDLE_INTERVAL = times.HEARTBEAT = backup._PATIENCE = 2.0
+    times.INTERVAL = times.IDLE_INTERVAL = times.HEARTBEAT = backup._INTERRUPTION_TIMEOUT = 2.0
     times.RESTART = times.LONGEST_DELAY = 6.0
-    short = {"PATIENCE": 16.0, "CALM": 6.0}
+    short = {"REPORT_TIMEOUT": 16.0, "COOL_DOWN": 6.0}
     real = {name: vars(times).pop(name) for name in short}
 
     def read_time(name: str) -> float:

@@ -77,7 +77,7 @@ class Member:
         return result
 
     def acquire(self, session: str, cluster_id: str = "") -> bool:
-        """Return True if this member has got the lease."""
+        """Return True if this member has acquired the lease."""
         after, ttl = self.status()["state"]["grants"], self.options["ttl"]
         result = self.propose(
             Acquire(session=session, node=self.name, value="", ttl=ttl, after=after, cluster_id=cluster_id)

@@ -122,7 +122,7 @@ def test_empty_key(checkout: Checkout) -> None:
         ({"A": "second", "KEY": "own"}, ["change KEY"]),
     ],
 )
-def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> None:
+def test_changes_that_need_approval(new: dict[str, str], losses: list[str]) -> None:
     deployed = DeployedSecrets({"A": "first"}, [], "generated", "cluster")
     for _ in range(2):
         deployed = replace(deployed, variables={"A": "second"}, replaced=deployed.replaced_after({"A": "second"}))

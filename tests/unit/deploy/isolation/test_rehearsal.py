@@ -92,7 +92,9 @@ def test_a_migration_that_the_kernel_refuses(site: Oracle, code: str, reason: st
 @pytest.mark.exhaustive
 def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
     site.add_migration(f"while ways.attempt(['tcp'], '', {site.port}): pass")
-    found = rehearse(site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._PATIENCE = 0")
+    found = rehearse(
+        site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._REFUSAL_TIMEOUT = 0"
+    )
     assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
 
 

@@ -30,7 +30,7 @@ def test_a_migration_keeps_a_copy(owner: Owner, count: int, expected: list[int])
     assert counts(world) == expected
 
 
-def test_a_migration_without_a_copy_needs_consent(owner: Owner) -> None:
+def test_a_migration_without_a_copy_needs_approval(owner: Owner) -> None:
     world = World(3)
     world.failing_task = "prepare_copy"
     owner.accepts_data_loss = False

@@ -38,7 +38,7 @@ def world(owner: Owner) -> World:
 
 
 @pytest.mark.parametrize("command", ["rollback", RESTORE])
-def test_an_earlier_value_needs_consent(owner: Owner, world: World, command: str) -> None:
+def test_an_earlier_value_needs_approval(owner: Owner, world: World, command: str) -> None:
     owner.run(world, "B")
     for option, expected, release in (("--dry-run", 0, "B123"), ("", 1, "B123"), ("--replace-secrets", 0, "A123")):
         assert world.applied == ["credit"]

@@ -54,7 +54,7 @@ def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: st
 
 
 @pytest.mark.parametrize("format", [10, LAST])
-def test_the_nodes_stop_only_with_consent(owner: Owner, monkeypatch: pytest.MonkeyPatch, format: int) -> None:
+def test_the_nodes_stop_only_with_approval(owner: Owner, monkeypatch: pytest.MonkeyPatch, format: int) -> None:
     world = deployed_with(format)
     plan = owner.run(world, "B --dry-run")[1]
     assert ("Migrations: credit." if format == LAST else "Migrations and writes: unknown") in plan

@@ -51,7 +51,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The addresses of each name."""
     addresses: list[str] = []
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [(0, 0, 0, "", (one, 0)) for one in addresses])
-    for name, value in {"_answers": {}, "_lookups": {}, "_PATIENCE": 60.0}.items():
+    for name, value in {"_answers": {}, "_lookups": {}, "_LOOKUP_TIMEOUT": 60.0}.items():
         monkeypatch.setattr(host_names, name, value)
     return addresses
 

@@ -26,7 +26,7 @@ from litefs_django.system.errors import MountError
 # Seconds.
 _SHORT_CYCLE = 1.0
 _SHORT_PAUSE = 0.05  # at the beginning of each such cycle; enough for quick queries
-_PATIENCE = 1.0  # before a long pause, so that a single slow read can end without delaying the others
+_SLOW_READ_TIMEOUT = 1.0  # before a long pause, so that a single slow read can end without delaying the others
 _LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply the transactions that wait
 _CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
 _URGENT_PAUSE = LONG_READ + 1.5  # long reads are canceled within this time
@@ -52,7 +52,7 @@ def is_pause(waited: float, since_futile: float) -> bool:
         return True
     # After a long read, the time counts from its end.
     elapsed = min(waited, since_futile)
-    return elapsed > 0 and _PATIENCE <= elapsed % _CYCLE < _PATIENCE + _LONG_PAUSE
+    return elapsed > 0 and _SLOW_READ_TIMEOUT <= elapsed % _CYCLE < _SLOW_READ_TIMEOUT + _LONG_PAUSE
 
 
 def is_pause_of_transactions(waited: float, since_futile: float) -> bool:
@@ -61,7 +61,7 @@ def is_pause_of_transactions(waited: float, since_futile: float) -> bool:
     The last pause may itself have made that read long: a transaction can wait for a query of a thread, or of a request
     to its own site. Such transactions end only while single queries still run.
     """
-    return 0 < since_futile < min(waited, _PATIENCE)
+    return 0 < since_futile < min(waited, _SLOW_READ_TIMEOUT)
 
 
 class Room:

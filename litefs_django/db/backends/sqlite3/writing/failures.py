@@ -58,7 +58,7 @@ def find_obstacle(database_file: DatabaseFile, received: ReceivedFile) -> DiskFu
             "Nothing was written: no other node can receive the write, and the primary does not save alone. Run "
             "manage.py litefs_status."
         )
-    if not received.has_place(database_file.path.name):
+    if not received.has_slot(database_file.path.name):
         return StandbyMissing(
             f"Nothing was written: the standby confirms writes to at most {MAX_DATABASES} databases, including deleted "
             f"ones, and {database_file.path.name} is not among them. Use the name of a deleted database."

@@ -55,7 +55,7 @@ def test_no_option_is_needed_without_a_loss(owner: Owner) -> None:
     prepare(owner, 4, "N", "rollback", "B", "resync web1", "remove web1")
 
 
-def test_no_terminal_is_no_consent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_terminal_is_no_approval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
     console = Console(Mock(), Mock(), is_interactive=True, verbosity=0)
     with pytest.raises(DeployError, match="add --accept-data-loss"):

@@ -17,7 +17,7 @@ from litefs_django.conf import site_conf
 from litefs_django.forwarding import function_calls, waiting
 from litefs_django.forwarding.blocking_steps import Forward, ReadMount, Sleep, Step, WaitFor
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.waiting import TURNS
+from litefs_django.forwarding.waiting import PERMITS
 from litefs_django.forwarding.wire.transport import NotSent, PrimaryResponse
 from tests.unit.forwarding.test_flow import _on_a_replica, advance  # noqa: F401
 
@@ -87,7 +87,7 @@ def fail_all(begin: Begin, count: int) -> list[Write]:
 
 
 def sending(writes: list[Write]) -> list[Write]:
-    """Wake those that wait for their turn, and return those that are being sent."""
+    """Wake those that wait for a permit, and return those that are being sent."""
     for write in writes:
         if isinstance(write.step, WaitFor):
             write.go_on()
@@ -98,17 +98,17 @@ def test_hundreds_wait_and_go_on_a_few_at_a_time(begin: Begin, skip: Callable[[f
     writes = fail_all(begin, 200)
     skip(3)
     for number, write in enumerate(writes):
-        assert sending(writes) == writes[number : number + TURNS]
+        assert sending(writes) == writes[number : number + PERMITS]
         write.succeed()
     assert {write.status for write in writes} == {200}
 
 
-def test_attempts_to_reach_a_replaced_primary_keep_no_turn(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attempts_to_reach_a_replaced_primary_keep_no_permit(begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
     """The machine is dead, so they end only after CONNECT_TIMEOUT."""
     replaced: set[str] = set()
     monkeypatch.setattr(node, "has_successor", replaced.__contains__)
-    writes = fail_all(begin, TURNS + 1)
-    assert sending(writes) == sending(writes) == writes[:TURNS]
+    writes = fail_all(begin, PERMITS + 1)
+    assert sending(writes) == sending(writes) == writes[:PERMITS]
     assert writes[-1].step == WaitFor(ANY, waiting.CHECK_INTERVAL)
     replaced.add("web2")
     assert sending(writes) == writes
@@ -127,20 +127,20 @@ def test_the_limit_applies(begin: Begin, skip: Callable[[float], None], settings
 
 
 def test_a_failed_attempt_goes_to_the_end(begin: Begin) -> None:
-    first, *others = writes = fail_all(begin, TURNS + 1)
+    first, *others = writes = fail_all(begin, PERMITS + 1)
     first.fail()
     assert sending(writes) == others
 
 
 def test_slow_views_do_not_stop_the_queue(begin: Begin, skip: Callable[[float], None]) -> None:
-    writes = fail_all(begin, 3 * TURNS)
-    skip(waiting.LONGEST_TURN)
-    assert sending(writes) == writes[: 2 * TURNS]
+    writes = fail_all(begin, 3 * PERMITS)
+    skip(waiting.PERMIT_LIFETIME)
+    assert sending(writes) == writes[: 2 * PERMITS]
 
 
 def test_new_writes_follow_only_those_that_have_failed(begin: Begin) -> None:
     """Otherwise the queue might never end."""
-    writes = fail_all(begin, TURNS + 1)
+    writes = fail_all(begin, PERMITS + 1)
     assert isinstance(begin().step, WaitFor)
     writes[0].succeed()
     assert sending(writes) == writes[1:]
@@ -150,9 +150,9 @@ def test_new_writes_follow_only_those_that_have_failed(begin: Begin) -> None:
     assert isinstance(begin().step, Forward)
 
 
-def test_a_call_takes_no_turn(begin: Begin) -> None:
+def test_a_call_takes_no_permit(begin: Begin) -> None:
     """Its caller may have one."""
-    fail_all(begin, TURNS + 1)
+    fail_all(begin, PERMITS + 1)
     call = begin(function_calls.as_request("function", (), {}))
     call.fail()
     assert isinstance(call.step, Forward)
@@ -161,10 +161,10 @@ def test_a_call_takes_no_turn(begin: Begin) -> None:
 def test_a_write_gets_a_last_attempt_after_its_timeout(
     begin: Begin, skip: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "LONGEST_TURN", 1000)
+    monkeypatch.setattr(waiting, "PERMIT_LIFETIME", 1000)
     old = begin()
     skip(15)
-    writes = fail_all(begin, 3 * TURNS)
+    writes = fail_all(begin, 3 * PERMITS)
     old.fail()
     skip(10)
     assert not sending([old])
@@ -172,4 +172,4 @@ def test_a_write_gets_a_last_attempt_after_its_timeout(
     assert sending([old]), "it goes before those that have time"
     skip(waiting.LONGEST_QUEUE)
     sending(writes)
-    assert {write.status for write in writes[TURNS:]} == {503}
+    assert {write.status for write in writes[PERMITS:]} == {503}
