@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from litefs_django.backup.errors import DamagedBackup, LateFile
 from litefs_django.backup.litestream_format import SECOND, StoredHeader
-from litefs_django.backup.records import End, HistoryStart, Takeover, read_mark, read_starts
+from litefs_django.backup.records import End, HistoryStart, Takeover, read_manifest, read_starts
 from litefs_django.backup.store import LOST, MAX_TRANSACTIONS, MERGED, SNAPSHOTS, BackupStore, StoredFile
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class Catalog:
 
     def __init__(self, store: BackupStore, unusable: dict[StoredFile, DamagedBackup] | None = None) -> None:
         self.store = store
-        self.mark = read_mark(store)  # first, so that the files that it confirms are listed
+        self.manifest = read_manifest(store)  # first, so that the files that it confirms are listed
         self.unusable = {} if unusable is None else unusable
         self._headers: dict[StoredFile, StoredHeader] = {}
         self._listed: dict[str, StoredFile] = {}  # by path, because an error names only that (see `watch`)
@@ -86,17 +86,17 @@ class Catalog:
     def histories(self) -> list[History]:
         """Oldest first, without those in `lost`. The first one may be empty."""
         starts = {0: HistoryStart(0), **read_starts(self.store)}
-        mark = self.mark
-        if mark is not None and mark.start is not None:
-            starts[mark.history] = mark.start
+        manifest = self.manifest
+        if manifest is not None and manifest.start is not None:
+            starts[manifest.history] = manifest.start
         for snapshot in self.all_snapshots:
             if snapshot.history not in starts:  # the file with the start is lost
                 header = self.store.find_header(snapshot)
                 starts[snapshot.history] = HistoryStart(header.time if header else _NEVER)
         found: list[History] = []
         for number, start in sorted(starts.items()):
-            # The mark has the end of the history that it writes. That of an earlier one is in the start of the next.
-            ended = mark if mark is not None and mark.history == number else starts.get(number + 1)
+            # The manifest has the end of its own history. That of an earlier one is in the start of the next.
+            ended = manifest if manifest is not None and manifest.history == number else starts.get(number + 1)
             history = History(number=number, since=start.since)
             if ended is not None:
                 history = replace(history, end=ended.end, takeovers=ended.takeovers)

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
-from litefs_django.backup.records import Mark
+from litefs_django.backup.records import BackupManifest
 from litefs_django.cluster.peers.peers import Peers
 from litefs_django.system.threads import call_for_each
 
@@ -23,7 +23,7 @@ class ClusterMemory:
     - `has_followed`: True if this node has followed a primary since then; `primary`: the present one
     - `has_peers`: True if other nodes can become the primary
     - `ended`: the tokens of owners that this process has watched until they counted as gone
-    - the other fields: this node's values for Mark
+    - the other fields: this node's values for BackupManifest
     """
 
     name: str
@@ -39,15 +39,15 @@ class ClusterMemory:
     has_peers: bool = False
     ended: set[str] = field(default_factory=set)
 
-    def ran_beside_owner(self, mark: Mark) -> bool:
+    def ran_beside_owner(self, manifest: BackupManifest) -> bool:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
-        if mark.token == self.token:
+        if manifest.token == self.token:
             return True
-        return not self.own_ids.isdisjoint(mark.nodes.values())
+        return not self.own_ids.isdisjoint(manifest.nodes.values())
 
-    def is_other_cluster(self, mark: Mark) -> bool:
+    def is_other_cluster(self, manifest: BackupManifest) -> bool:
         """Return True if the owner's cluster id differs from this node's. An unknown id proves nothing."""
-        return None not in (mark.cluster, self.cluster) and mark.cluster != self.cluster
+        return None not in (manifest.cluster, self.cluster) and manifest.cluster != self.cluster
 
     def update(self, peers: Peers) -> None:
         """Ask this node's LiteFS and, on the primary, those of the others."""

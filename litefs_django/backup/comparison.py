@@ -51,7 +51,7 @@ def compare(catalog: Catalog, local: LtxFiles) -> Comparison:
     file = chain.last or snapshot
     last_file = catalog.header(file) if file else None
 
-    # The mark and the names of damaged files can show transactions that no readable file has.
+    # The manifest and the names of damaged files can show transactions that no readable file has.
     checksums = {last_file.last: last_file.after} if last_file else {}
     if history.end is not None:
         checksums[history.end.last] = history.end.checksum

@@ -82,7 +82,7 @@ class DatabaseBackup:
             self._upload()
             if self._uploads:
                 is_complete = False
-        end = self.owner.mark.end
+        end = self.owner.manifest.end
         # A busy site does not pay for a second request each second: its next file confirms the last one.
         is_due = self.owner.is_heartbeat_due or end is None or (is_idle and end.last != self.last_txid)
         if is_idle and not self.reader.is_continued(lists_files=is_due):

@@ -24,9 +24,9 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
         if name in configured or database_name_problem(name):
             return False
         catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, retry_timeout=RETRY_TIMEOUT))
-        if catalog.mark is None:  # Litestream's own files have no epoch
+        if catalog.manifest is None:  # Litestream's own files have no epoch
             return any(catalog.header(file).epoch for file in catalog.all_snapshots[-1:])
-        site = catalog.mark.site
+        site = catalog.manifest.site
         if not site and not configured:  # a site that has only added databases
             return True
         return not set(site).isdisjoint(configured)
@@ -63,7 +63,7 @@ def _prove_absence(catalog: Catalog, time: float, keep: float, nearest: float | 
     `nearest` is the last Unix time before that which can be restored.
     """
     if not catalog.all_snapshots:
-        has_had_snapshot = catalog.mark is not None and catalog.mark.proved_at is not None
+        has_had_snapshot = catalog.manifest is not None and catalog.manifest.proved_at is not None
         return None if has_had_snapshot else "its backup has no snapshot"
     first = catalog.header(catalog.all_snapshots[0]).time
     if first > time:

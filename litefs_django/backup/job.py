@@ -91,7 +91,7 @@ class Job:
 
         self._successor: Successor | None = None  # the first takeover creates it, because it needs the storage
         self._ownership: _Ownership | None = None  # only while this node writes the backup
-        self._last_owner: Owner | None = None  # outlasts `_ownership`, so that `finish` can release the mark
+        self._last_owner: Owner | None = None  # outlasts `_ownership`, so that `finish` can release the manifest
         self._is_interrupted = False  # True if another node may have taken over since the last step
         self._replica_at = time.time()  # the last Unix time at which this node was not the primary
         self._primary_until = 0  # the last Unix time, in ms, at which this node is known to have been the primary
@@ -100,7 +100,7 @@ class Job:
         self._ended_at = 0.0  # time.monotonic() after the last step
         self._pause = 0.0  # seconds from then to the next step
 
-        # The record at the time when the mark was another node's.
+        # The record at the time when the manifest was another node's.
         # Only `answer_takeover_request` uses it, in its own thread.
         self._superseded: Memory | None = None
 
@@ -131,8 +131,8 @@ class Job:
         memory = self._record.memory
         if (memory.token or memory.next_token) and memory != self._superseded:
             store = BackupStore(self._url, mkdir=False)
-            is_own_mark = answer_takeover_request(store, memory, primary_id)
-            if not is_own_mark:
+            is_own_manifest = answer_takeover_request(store, memory, primary_id)
+            if not is_own_manifest:
                 self._superseded = memory
 
     def finish(self) -> None:
@@ -162,15 +162,15 @@ class Job:
             return False
         backup = self._ownership.backup
         status = self._report.status
-        mark = backup.owner.mark
+        manifest = backup.owner.manifest
         if backup.last.size:
             is_heartbeat_due = backup.owner.is_heartbeat_due
         else:  # the database is deleted
             is_heartbeat_due = time.monotonic() > self._ended_at + _DELETED_INTERVAL
-        if is_heartbeat_due or status.error or backup.needs_snapshot or mark.end is None:
+        if is_heartbeat_due or status.error or backup.needs_snapshot or manifest.end is None:
             return False
-        is_recorded = (mark.nodes, mark.proved_at) == (self._cluster.nodes, status.proved_at)
-        if is_recorded and mark.end.last == status.stored == backup.last_txid:
+        is_recorded = (manifest.nodes, manifest.proved_at) == (self._cluster.nodes, status.proved_at)
+        if is_recorded and manifest.end.last == status.stored == backup.last_txid:
             with suppress(OSError):  # the step reports it
                 return not exists(self._ltx / file_name(backup.last_txid + 1))
         return False
@@ -236,17 +236,17 @@ class Job:
         backup = self._ownership.backup
         owner = backup.owner
         is_complete = backup.store_new(second)
-        if self._cluster.nodes != owner.mark.nodes:
+        if self._cluster.nodes != owner.manifest.nodes:
             owner.update(nodes=self._cluster.nodes)
 
         error = self._ownership.maintenance_error()
         if owner.rival is not None:
             error = Refused(_RIVAL.format(node=owner.rival, url=self._url))
         status = self._report.status
-        status = replace(status, needs_decision=owner.rival is not None, unfinished_at=owner.mark.unfinished_at)
+        status = replace(status, needs_decision=owner.rival is not None, unfinished_at=owner.manifest.unfinished_at)
         status = replace(status, copying_since=self._ownership.copying_since)
         if is_complete and not backup.needs_snapshot:
-            status = replace(status, complete_at=second, stored=backup.last_txid, proved_at=owner.mark.proved_at)
+            status = replace(status, complete_at=second, stored=backup.last_txid, proved_at=owner.manifest.proved_at)
         self._report.publish(status, error)
         return is_complete
 

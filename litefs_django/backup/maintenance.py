@@ -117,7 +117,7 @@ class Maintenance:
         now = time.time()
         self._follow_clock()
         if self._snapshot_at is None:
-            files = self._store.files(SNAPSHOTS, self._owner.mark.history)
+            files = self._store.files(SNAPSHOTS, self._owner.manifest.history)
             header = self._store.find_header(files[-1]) if files else None
             self._snapshot_at = header.time / SECOND if header else 0.0
         if not backup.needs_snapshot and abs(now - self._snapshot_at) < _DAY:
@@ -125,7 +125,7 @@ class Maintenance:
         # If the bucket deletes files by their age, an unchanged database needs a new copy, too.
         if backup.needs_snapshot or backup.last_txid > backup.base or self._keep == math.inf:
             # A backup that has passed a test is not new. If it needs a snapshot, it has a gap.
-            self.copying_since = None if self._owner.mark.proved_at else now
+            self.copying_since = None if self._owner.manifest.proved_at else now
             try:
                 self._store_snapshot()
             finally:
@@ -139,17 +139,17 @@ class Maintenance:
         If that was another node's clock, this one may be behind instead, and gets an hour to be corrected.
         """
         reader = self._backup.reader
-        mark = self._owner.mark
+        manifest = self._owner.manifest
         now = int(time.time() * SECOND)
         if reader.floor <= now + MAX_SKEW:
             return
         was_own_clock = reader.floor > self._first_floor
         if not was_own_clock and time.monotonic() <= self._began + _HOUR:
             return
-        if mark.start is not None and mark.start.since > now:
-            start = mark.start._replace(since=now)
+        if manifest.start is not None and manifest.start.since > now:
+            start = manifest.start._replace(since=now)
             self._owner.update(start=start)
-            write_start(self._store, mark.history, start)
+            write_start(self._store, manifest.history, start)
         reader.floor = 0  # the next transactions get their real times again
         self._backup.request_snapshot()
         self._first_floor = 0
@@ -178,7 +178,7 @@ class Maintenance:
         if self._backup.needs_snapshot:
             return
         if self._base_file is None or self._base_file.last != self._backup.base:
-            files = self._store.files(SNAPSHOTS, self._owner.mark.history)
+            files = self._store.files(SNAPSHOTS, self._owner.manifest.history)
             self._base_file = next((file for file in files if file.last == self._backup.base), None)
         if self._base_file is None or self._store.find_header(self._base_file) is None:
             logger.warning("%s: the last snapshot is missing or damaged. A new one follows.", self._store.url)
@@ -247,7 +247,7 @@ class _TestRestore:
         gigabytes = last.size * last.page_size / 1e9
         days = min(7.0, max(1.0, gigabytes))
         # The last test seems to be in the future after a clock was set back.
-        age = abs(time.time() - (self._owner.mark.proved_at or 0.0))
+        age = abs(time.time() - (self._owner.manifest.proved_at or 0.0))
         return age >= days * _DAY and time.monotonic() >= self._not_before
 
 

@@ -29,7 +29,7 @@ class Merger:
     def __init__(self, backup: DatabaseBackup) -> None:
         self._backup = backup
         self._store = backup.owner.store
-        self._history = backup.owner.mark.history
+        self._history = backup.owner.manifest.history
         self._merged: dict[int, int] = {}  # the last TXID that is done, by level
 
     def merge(self, level: int) -> None:
@@ -74,7 +74,7 @@ class Merger:
 
     def _repair(self, first: int, last: int, previous: StoredFile | None, problem: str) -> bool:
         """Store these transactions again, or ask for a snapshot and return False. `previous` is the file before."""
-        start = self._backup.owner.mark.start
+        start = self._backup.owner.manifest.start
         floor = start.since if start else 0
         if previous:
             header = self._store.find_header(previous)
@@ -131,7 +131,7 @@ class Merger:
         headers = [header for header, _ in opened]
         for file, header, previous in zip(files, headers, [None, *headers], strict=False):
             breaks_chain = previous and header.first == previous.last + 1 and header.before != previous.after
-            if breaks_chain or is_late(header, self._backup.owner.mark.takeovers):
+            if breaks_chain or is_late(header, self._backup.owner.manifest.takeovers):
                 raise DamagedBackup(f"{file} in {self._store.url} is from a former primary.", file.path)
         first = headers[0]
         last = headers[-1]

@@ -19,8 +19,8 @@ class Memory:
 
     - `token`, `last`: its last process that was the owner, and the highest TXID that it has begun to store
     - `refusal`: why it does not take over; `needs_consent`: True if an approval can end that refusal
-    - `next_token`, `next_last`: a takeover that may not have reached the mark
-    - `watched`, `silence`: a mark, and how many seconds this node has seen it unchanged
+    - `next_token`, `next_last`: a takeover that may not have reached the manifest
+    - `watched`, `silence`: a manifest, and how many seconds this node has seen it unchanged
     """
 
     token: str = ""
@@ -64,7 +64,7 @@ class NodeRecord:
         return False
 
     def prepare_takeover(self, former: str, token: str, last: int) -> None:
-        """Call this before the mark of `former` is replaced. After a crash, this disk then matches either mark."""
+        """Call this before the manifest of `former` is replaced. After a crash, this disk then matches either one."""
         former_last = self.memory.last_of(former)
         if former_last is not None:
             self.remember(token=former, last=former_last)

@@ -1,11 +1,11 @@
 """Fills in what the backups of the formats 2 and 3 lack, so that the other modules read one format.
 
-A mark of format 2 has five fields, and no checksum:
+A manifest of format 2 has five fields, and no checksum:
 
     {"version": 1, "node": "web1", "cluster": "LFSC...", "token": "...", "proved_at": 1798160400.0, "proved": 40}
 
 Its files have zeros in the last 20 bytes of the header, as Litestream's own have. So their epoch is 0, and they belong
-to history 0. The mark of format 3 lacks only `site`. Any other missing field has the default of its dataclass.
+to history 0. The manifest of format 3 lacks only `site`. Any other missing field has the default of its dataclass.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from urllib.parse import unquote, urlsplit
 from litefs_django.backup.litestream_format import SECOND, StoredHeader
 
 
-def complete_mark(values: dict[str, Any], url: str) -> dict[str, Any]:
-    """Return the JSON of the mark in the backup at `url`, in the present format. Raise KeyError if it is damaged."""
+def complete_manifest(values: dict[str, Any], url: str) -> dict[str, Any]:
+    """Return the JSON of the manifest of the backup at `url` in the present format. Raise KeyError if it is damaged."""
     if "crc" not in values:
         if "term" in values:  # each format with epochs has checksums
             raise KeyError("crc")

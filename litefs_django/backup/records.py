@@ -1,4 +1,4 @@
-"""The small JSON files in a backup: the owner's mark, the start of each history, and a refused node's request."""
+"""The small JSON files in a backup: the owner's manifest, the start of each history, and a refused node's request."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from litefs_django.backup.errors import BackupError, DamagedBackup
-from litefs_django.backup.old_formats import complete_mark
+from litefs_django.backup.old_formats import complete_manifest
 from litefs_django.backup.store import BackupStore
 from litefs_django.system.json_records import from_json
 
-HEARTBEAT = 30.0  # seconds after which the owner writes its mark again
-SILENCE = 45.0  # seconds without a new mark after which the owner counts as gone
+HEARTBEAT = 30.0  # seconds after which the owner writes its manifest again
+SILENCE = 45.0  # seconds without a new manifest after which the owner counts as gone
 
-_MARK = "litefs_django.json"
+_MANIFEST = "litefs_django.json"
 _TAKEOVER_REQUEST = "litefs_django.claim.json"
 _HISTORIES = "histories"
-_VERSION = 2  # of the mark
+_VERSION = 2  # of the manifest
 
 
 class End(NamedTuple):
@@ -50,7 +50,7 @@ class HistoryStart(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
+class BackupManifest:
     """The node that writes the backup.
 
     - `token`: differs for each process
@@ -97,21 +97,21 @@ class TakeoverRequest:
     consent: int | None = None
 
 
-def read_mark(store: BackupStore) -> Mark | None:
-    """Return None if the mark is missing or damaged. Raise BackupError."""
+def read_manifest(store: BackupStore) -> BackupManifest | None:
+    """Return None if the manifest is missing or damaged. Raise BackupError."""
     with suppress(DamagedBackup, KeyError, TypeError):
-        values = store.read_json(_MARK)
+        values = store.read_json(_MANIFEST)
         if values["version"] > _VERSION:
             raise BackupError(f"{store.url} was written by a newer version of litefs_django. Upgrade this node.")
-        values = complete_mark(values, store.url)
+        values = complete_manifest(values, store.url)
         values |= _as_tuples(values["end"], values["takeovers"])
         values["start"] = values["start"] and _as_start(*values["start"])
-        return from_json(Mark, values)
+        return from_json(BackupManifest, values)
     return None
 
 
-def write_mark(store: BackupStore, mark: Mark) -> None:
-    store.write_json(_MARK, {"version": _VERSION, **asdict(mark)})
+def write_manifest(store: BackupStore, manifest: BackupManifest) -> None:
+    store.write_json(_MANIFEST, {"version": _VERSION, **asdict(manifest)})
 
 
 def _as_tuples(end: Any, takeovers: Any) -> dict[str, Any]:

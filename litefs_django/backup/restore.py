@@ -74,10 +74,10 @@ def restore(
 
 def _may_follow(catalog: Catalog, at: float | None) -> bool:
     """Return True if the owner is running, and has not confirmed this time yet."""
-    mark = catalog.mark
-    if mark is None or mark.written_at is None or time.time() > mark.written_at + SILENCE:
+    manifest = catalog.manifest
+    if manifest is None or manifest.written_at is None or time.time() > manifest.written_at + SILENCE:
         return False
-    return at is None or mark.end is None or round(at * SECOND) > mark.end.until
+    return at is None or manifest.end is None or round(at * SECOND) > manifest.end.until
 
 
 def _restore(catalog: Catalog, target: Path, at: float | None, history: str | None, report: Report) -> Plan:

@@ -21,9 +21,9 @@ from litefs_django.backup.node_record import Memory, NodeRecord, Permit
 from litefs_django.backup.records import (
     HEARTBEAT,
     SILENCE,
-    Mark,
+    BackupManifest,
     TakeoverRequest,
-    read_mark,
+    read_manifest,
     read_takeover_request,
     write_takeover_request,
 )
@@ -31,7 +31,7 @@ from litefs_django.backup.store import BackupStore
 from litefs_django.litefs.transaction_files import Header
 
 _EMPTY_SIZE = 1  # pages of a database without tables
-_HANDOVER = 15.0  # seconds in which a former owner that is stopping may still write its mark
+_HANDOVER = 15.0  # seconds in which a former owner that is stopping may still write its manifest
 _STEP = 5.0  # seconds between two records of the silence
 _LEAST_WATCH = 10.0  # seconds after a restart, in which an owner can repeat a heartbeat that has failed
 
@@ -65,7 +65,7 @@ class Safeguards:
         self._watch = None
 
     def interrupt(self) -> None:
-        """Call this while the node is not the primary: another node may then write the mark and the request."""
+        """Call this while the node is not the primary: another node may then write the manifest and the request."""
         self.end_watch()
         self._requested_at = -math.inf
 
@@ -76,45 +76,45 @@ class Safeguards:
         """
         if not self._record.memory.refusal:
             return
-        mark = read_mark(self._store)
+        manifest = read_manifest(self._store)
         memory = self._record.memory
-        if self._find_permit(mark, newest) is not None:
+        if self._find_permit(manifest, newest) is not None:
             return
-        if mark is None:
+        if manifest is None:
             self._refuse(None, memory.refusal)
-        if self._cluster.ran_beside_owner(mark):
+        if self._cluster.ran_beside_owner(manifest):
             return
         if not memory.needs_consent:
-            self._refuse(mark, memory.refusal)
-        self._require_approval(mark, memory.refusal)
+            self._refuse(manifest, memory.refusal)
+        self._require_approval(manifest, memory.refusal)
 
-    def check(self, mark: Mark | None, found: Comparison, newest: Header) -> None:
+    def check(self, manifest: BackupManifest | None, found: Comparison, newest: Header) -> None:
         """Apply the rules, in their order of precedence."""
         url = self._store.url
-        permit = self._find_permit(mark, newest)
+        permit = self._find_permit(manifest, newest)
         # Each file of ours has LiteFS's checksum. No permit allows mixing them with other files.
         if found.last_file is not None and not found.last_file.after:
             raise BackupError(f'{url} contains the backup of another program. Set LITEFS["BACKUP"] to a new URL.')
         # An admin has decided.
         if permit is not None and permit.is_forced:
             return
-        if mark is None:
+        if manifest is None:
             self._check_without_owner(found, has_permit=permit is not None)
             return
         # A failover: the election has chosen this node's data, and has ended the owner's role.
-        if self._cluster.ran_beside_owner(mark):
+        if self._cluster.ran_beside_owner(manifest):
             return
         # With a permit, the data comes from this backup, perhaps from an earlier moment, into a new cluster.
         if permit is None:
-            self._check_data(mark, found)
+            self._check_data(manifest, found)
         # Even with the right data, this node may be a copy of a site that still runs.
-        if not self._watch_for_end(mark, is_restored=permit is not None):
-            raise Waiting(f"waiting up to {SILENCE:g} s to see if {mark.node} still writes {url}")
+        if not self._watch_for_end(manifest, is_restored=permit is not None):
+            raise Waiting(f"waiting up to {SILENCE:g} s to see if {manifest.node} still writes {url}")
 
-    def _find_permit(self, mark: Mark | None, newest: Header) -> Permit | None:
+    def _find_permit(self, manifest: BackupManifest | None, newest: Header) -> Permit | None:
         """Return the permit to replace this owner. One that names an earlier owner has expired."""
         permit = self._seen_permit = self._record.permit()
-        if permit is None or permit.token != (mark.token if mark else ""):
+        if permit is None or permit.token != (manifest.token if manifest else ""):
             return None
         # litefs_recover grants its permit before it restores. The empty database must not become the newest state.
         if not permit.is_forced and newest.size == _EMPTY_SIZE:
@@ -122,71 +122,71 @@ class Safeguards:
         return permit
 
     def _check_without_owner(self, found: Comparison, *, has_permit: bool) -> None:
-        """Check a backup that is new, or whose mark is missing or damaged."""
+        """Check a backup that is new, or whose manifest is missing or damaged."""
         # A new backup would hide that the former one is gone.
         if not found.last_txid and self._record.has_written:
             raise BackupError(
                 f"{self._store.url} does not contain the backup any more. {IS_MOUNTED} To begin a new one, set "
                 'LITEFS["BACKUP"] to a new URL.'
             )
-        # Without a mark, no node can give its approval.
+        # Without a manifest, no node can give its approval.
         if not has_permit and found.local_data is not LocalData.COMPLETE:
             self._refuse(None, _describe_lack(found))
 
-    def _check_data(self, mark: Mark, found: Comparison) -> None:
+    def _check_data(self, manifest: BackupManifest, found: Comparison) -> None:
         """Refuse unless this node has all stored transactions, or the owner's disk is in its cluster."""
-        if self._cluster.is_other_cluster(mark):
-            self._refuse(mark, "contains the backup of another cluster")
+        if self._cluster.is_other_cluster(manifest):
+            self._refuse(manifest, "contains the backup of another cluster")
         if found.local_data is LocalData.COMPLETE:
             return
         reason = _describe_lack(found)
         # An approval covers only the loss in a failover. The owner's node may be following an old image.
         if found.local_data is LocalData.OUTDATED or not self._cluster.has_peers:
-            self._refuse(mark, reason)
-        approved_txid = self._require_approval(mark, reason)
+            self._refuse(manifest, reason)
+        approved_txid = self._require_approval(manifest, reason)
         # If the backup has later transactions, the owner's disk is an old image, too.
         if approved_txid < found.last_txid:
-            self._refuse(mark, reason)
+            self._refuse(manifest, reason)
 
-    def _require_approval(self, mark: Mark, reason: str) -> int:
+    def _require_approval(self, manifest: BackupManifest, reason: str) -> int:
         """Return the last TXID that the owner can have stored, according to its disk. Refuse while that is unknown."""
-        txid = self._record.memory.last_of(mark.token)
+        txid = self._record.memory.last_of(manifest.token)
         if txid is None:  # the owner ran on another disk
             request = read_takeover_request(self._store)
             # An answer to another LiteFS does not show that the owner's disk is in this cluster.
             if request is not None and request.consent is not None and request.litefs_id in self._cluster.own_ids:
                 self._approvals[request.against] = request.consent
-            txid = self._approvals.get(mark.token)
+            txid = self._approvals.get(manifest.token)
         if txid is None:
-            self._watch_owner(mark)  # so that both waits run at the same time
+            self._watch_owner(manifest)  # so that both waits run at the same time
             # If the owner had this node's name, its disk was replaced, and no other node can answer.
-            self._refuse(mark, reason, needs_approval=mark.node != self._cluster.name)
+            self._refuse(manifest, reason, needs_approval=manifest.node != self._cluster.name)
         return txid
 
-    def _watch_for_end(self, mark: Mark, *, is_restored: bool) -> bool:
+    def _watch_for_end(self, manifest: BackupManifest, *, is_restored: bool) -> bool:
         """Return True if the owner has ended, and False if that is not known yet. Refuse if the owner runs."""
-        if mark.written_at is None:  # the owner has recorded its end
+        if manifest.written_at is None:  # the owner has recorded its end
             return True
-        if mark.place == self._cluster.place:  # only one litefs_run at a time can use a directory
+        if manifest.place == self._cluster.place:  # only one litefs_run at a time can use a directory
             return True
-        if mark.token in self._cluster.ended:  # it was silent in the backup of another database
+        if manifest.token in self._cluster.ended:  # it was silent in the backup of another database
             return True
-        if self._watch_owner(mark).has_ended:
-            self.silent_owners.add(mark.token)
+        if self._watch_owner(manifest).has_ended:
+            self.silent_owners.add(manifest.token)
             return True
         # A restore has just used the storage, and no moment of the new cluster can be restored before its snapshot.
-        return is_restored and time.time() > mark.written_at + SILENCE
+        return is_restored and time.time() > manifest.written_at + SILENCE
 
-    def _watch_owner(self, mark: Mark) -> _SilenceWatch:
-        """Return the watch, updated with this mark. Refuse if the owner runs."""
+    def _watch_owner(self, manifest: BackupManifest) -> _SilenceWatch:
+        """Return the watch, updated with this manifest. Refuse if the owner runs."""
         if self._watch is None:
-            self._watch = _SilenceWatch(mark, self._record)
-        self._watch.update(mark)
+            self._watch = _SilenceWatch(manifest, self._record)
+        self._watch.update(manifest)
         if self._watch.is_running:
-            self._refuse(mark, f"is written by another primary, {mark.node}")
+            self._refuse(manifest, f"is written by another primary, {manifest.node}")
         return self._watch
 
-    def _refuse(self, mark: Mark | None, reason: str, *, needs_approval: bool = False) -> NoReturn:
+    def _refuse(self, manifest: BackupManifest | None, reason: str, *, needs_approval: bool = False) -> NoReturn:
         """Store the refusal, so that a restart does not end it. Report it to the owner, and raise Refused."""
         self._record.remember(refusal=reason, needs_consent=needs_approval)
         # The permit of a restore would end this refusal. One that was granted during this check stays.
@@ -194,34 +194,35 @@ class Safeguards:
         if permit is not None and not permit.is_forced and permit == self._record.permit():
             self._record.revoke()
         # The owner reports a takeover request as a copy of its database. Another cluster is no copy.
-        if mark is not None and not self._cluster.is_other_cluster(mark):
-            self._request_takeover(mark, needs_approval=needs_approval)
+        if manifest is not None and not self._cluster.is_other_cluster(manifest):
+            self._request_takeover(manifest, needs_approval=needs_approval)
         message = f"{self._store.url} {reason}, so this node stores nothing."
-        if mark is not None and needs_approval:
-            message += f" After a restart of all nodes, the backup continues by itself once {mark.node} is back."
+        if manifest is not None and needs_approval:
+            message += f" After a restart of all nodes, the backup continues by itself once {manifest.node} is back."
         raise Refused(f"{message} {_FIX}")
 
-    def _request_takeover(self, mark: Mark, *, needs_approval: bool) -> None:
+    def _request_takeover(self, manifest: BackupManifest, *, needs_approval: bool) -> None:
         """Write the takeover request, at most once in each HEARTBEAT. The owner reads it at that interval."""
         if time.monotonic() < self._requested_at + HEARTBEAT:
             return
         litefs_id = self._cluster.own_id if needs_approval else ""
         with suppress(BackupError):  # the refusal holds without a request, and the next one tries again
-            write_takeover_request(self._store, TakeoverRequest(self._cluster.name, mark.token, time.time(), litefs_id))
+            request = TakeoverRequest(self._cluster.name, manifest.token, time.time(), litefs_id)
+            write_takeover_request(self._store, request)
             self._requested_at = time.monotonic()
 
 
 def answer_takeover_request(store: BackupStore, memory: Memory, primary_id: Callable[[], str | None]) -> bool:
     """Answer the request of the LiteFS that this node follows. Raise BackupError.
 
-    Return False if the mark is another node's.
+    Return False if the manifest is another node's.
     """
-    mark = read_mark(store)
-    last = memory.last_of(mark.token) if mark else None
-    if mark is None or last is None:
+    manifest = read_manifest(store)
+    last = memory.last_of(manifest.token) if manifest else None
+    if manifest is None or last is None:
         return False
     request = read_takeover_request(store)
-    if request and request.against == mark.token and request.consent is None and request.litefs_id == primary_id():
+    if request and request.against == manifest.token and request.consent is None and request.litefs_id == primary_id():
         write_takeover_request(store, replace(request, consent=last))
     return True
 
@@ -233,27 +234,27 @@ def _describe_lack(found: Comparison) -> str:
 
 
 class _SilenceWatch:
-    """Finds out if the owner has ended, by watching its mark.
+    """Finds out if the owner has ended, by watching its manifest.
 
-    An old mark proves little: the storage may have been away, and the clocks may differ. The node adds up its time
-    watching the same mark, so that frequent restarts do not stop the backup.
+    An old manifest proves little: the storage may have been away, and the clocks may differ. The node adds up its time
+    watching the same manifest, so that frequent restarts do not stop the backup.
     """
 
-    def __init__(self, mark: Mark, record: NodeRecord) -> None:
-        self._mark = mark
+    def __init__(self, manifest: BackupManifest, record: NodeRecord) -> None:
+        self._manifest = manifest
         self._record = record
         self._began = time.monotonic()
         self._changed_at = self._began
-        if record.memory.watched == _identity(mark):
+        if record.memory.watched == _identity(manifest):
             self._changed_at -= record.memory.silence
 
-    def update(self, mark: Mark) -> None:
+    def update(self, manifest: BackupManifest) -> None:
         now = time.monotonic()
-        if mark != self._mark:
-            self._mark = mark
+        if manifest != self._manifest:
+            self._manifest = manifest
             self._changed_at = now
         silence = (now - self._changed_at) // _STEP * _STEP
-        self._record.remember(watched=_identity(mark), silence=min(silence, SILENCE - _LEAST_WATCH))
+        self._record.remember(watched=_identity(manifest), silence=min(silence, SILENCE - _LEAST_WATCH))
 
     @property
     def is_running(self) -> bool:
@@ -264,5 +265,5 @@ class _SilenceWatch:
         return time.monotonic() >= self._changed_at + SILENCE
 
 
-def _identity(mark: Mark) -> str:
-    return f"{mark.token} {mark.written_at}"
+def _identity(manifest: BackupManifest) -> str:
+    return f"{manifest.token} {manifest.written_at}"

@@ -1,7 +1,7 @@
-"""The evidence that the cluster has saved what a command has found in a database.
+"""The confirmation that the cluster has saved what a command has found in a database.
 
 A node shows transactions that the cluster may never get: those that wait for the standby, and those that it wrote
-while it was cut off. So a command that finds its work done needs the same evidence as a commit.
+while it was cut off. So a command that finds its work done needs the same confirmation as a commit.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ _PAUSE = 0.05
 
 
 class _Doubt(Exception):
-    """The evidence is missing. The argument is the reason."""
+    """The confirmation is missing. The argument is the reason."""
 
 
-class Evidence:
+class ReadConfirmation:
     """Checks that the reads of one database are saved. Create it before them, and call `find_doubt` after them."""
 
     def __init__(self, file: DatabaseFile) -> None:
@@ -86,7 +86,7 @@ class Evidence:
         return None if mount.lag() is None else mount.primary_name()
 
     def _confirm_primary(self, reads: standby_wait.UnconfirmedReads) -> None:
-        """Wait until the standby has the reads. Without a standby, the role is the only evidence. Raise _Doubt."""
+        """Wait until the standby has the reads. Without a standby, the role is the only confirmation. Raise _Doubt."""
         standby_wait.wait(self._file, reads.are_received)
         if not self._has_standby and not self._file.is_primary():
             raise _Doubt("this node has lost the primary role")
@@ -134,10 +134,10 @@ def confirmed_reads(aliases: Iterable[str]) -> Iterator[None]:
     for alias in aliases:
         database: Any = connections[alias]
         if getattr(database, "is_on_litefs", False):
-            found[alias] = Evidence(database.database_file)
+            found[alias] = ReadConfirmation(database.database_file)
     yield
-    for alias, evidence in found.items():
-        if doubt := evidence.find_doubt():
+    for alias, confirmation in found.items():
+        if doubt := confirmation.find_doubt():
             raise CommitOutcomeUnknown(describe_doubt(alias, doubt), alias)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from litefs_django.db.used_ids.upload_names import VERSION, marker, parse_version, version_mark, version_range
 from litefs_django.directories.database import CHUNK_SIZE
-from litefs_django.directories.tree import Entry, Tree, as_error, new_id, split
+from litefs_django.directories.tree import Tree, TreeEntry, as_error, new_id, split
 
 # Seconds until content without an entry is deleted.
 KEEP_REPLACED = 60  # so that running reads can finish
@@ -44,7 +44,7 @@ class Changes(Tree):
     """One transaction. Nodes call these methods by name. A node's own copy may be old, so they check each condition.
 
     `data` is the part of a file that comes with the call. A `content_id` is the random id of a file's chunks, as in
-    `Entry.content`. database.py describes the tables.
+    `TreeEntry.content`. database.py describes the tables.
     """
 
     def __init__(self, cursor: Any, directory: str, data: bytes) -> None:
@@ -76,7 +76,7 @@ class Changes(Tree):
             raise as_error(errno.EIO)
         self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content_id)
         identity = old.identity if old is not None and old.is_file else content_id
-        self._put(path, Entry(mode, size, modified, time.time_ns(), content_id, identity), old)
+        self._put(path, TreeEntry(mode, size, modified, time.time_ns(), content_id, identity), old)
         if mark:
             self.add_marks([mark])
 
@@ -92,7 +92,7 @@ class Changes(Tree):
             content_id = new_id()
             parent, name = split(file.path)
             parents.add(parent)
-            entry = Entry(file.mode, file.size, file.modified, now, content_id, identity=content_id)
+            entry = TreeEntry(file.mode, file.size, file.modified, now, content_id, identity=content_id)
             entries.append((self.directory, parent, name, *entry))
             for number, start in enumerate(range(0, file.size, CHUNK_SIZE)):
                 chunks.append((content_id, number, data[start : min(start + CHUNK_SIZE, file.size)]))
@@ -117,7 +117,7 @@ class Changes(Tree):
         if self.find(path) is not None:
             raise as_error(errno.EEXIST)
         now = time.time_ns()
-        self._put(path, Entry(stat.S_IFDIR | mode, 0, now, now, None, identity or new_id()), None)
+        self._put(path, TreeEntry(stat.S_IFDIR | mode, 0, now, now, None, identity or new_id()), None)
 
     def remove(self, path: str, is_directory: bool, only_if_empty: bool = False) -> None:
         path = self._resolve(path)
@@ -197,13 +197,13 @@ class Changes(Tree):
             raise as_error(errno.ENOENT)
         return full
 
-    def _get(self, path: str) -> Entry:
+    def _get(self, path: str) -> TreeEntry:
         entry = self.find(path)
         if entry is None:
             raise as_error(errno.ENOENT)
         return entry
 
-    def _check_replaceable(self, path: str, entry: Entry, *, is_directory: bool) -> None:
+    def _check_replaceable(self, path: str, entry: TreeEntry, *, is_directory: bool) -> None:
         if entry.is_directory != is_directory:
             raise as_error(errno.ENOTDIR if is_directory else errno.EISDIR)
         if is_directory and self.children(path, limit=1):
@@ -218,23 +218,23 @@ class Changes(Tree):
         sql = "INSERT OR REPLACE INTO litefs_unlinked (content, expires) VALUES (%s, %s)"
         self.rows(sql, content_id, int(time.time()) + seconds)
 
-    def _put(self, path: str, entry: Entry, replaced: Entry | None) -> None:
+    def _put(self, path: str, entry: TreeEntry, replaced: TreeEntry | None) -> None:
         self._touch(split(path)[0])
         self._write(path, entry)
         self._check_version(path, replaced)
         if replaced is not None and replaced.content:
             self._expire(replaced.content, KEEP_REPLACED)
 
-    def _write(self, path: str, entry: Entry) -> None:
+    def _write(self, path: str, entry: TreeEntry) -> None:
         self.rows(f"INSERT OR REPLACE INTO {_ENTRIES}", self.directory, *split(path), *entry)
 
-    def _delete(self, path: str, entry: Entry) -> None:
+    def _delete(self, path: str, entry: TreeEntry) -> None:
         sql = "DELETE FROM litefs_entries WHERE directory = %s AND parent = %s AND name = %s"
         self.rows(sql, self.directory, *split(path))
         if not entry.is_directory:
             self._change_version(path)
 
-    def _check_version(self, path: str, replaced: Entry | None) -> None:
+    def _check_version(self, path: str, replaced: TreeEntry | None) -> None:
         """Keep the signed URLs of earlier files from opening the one that now has this path."""
         if replaced is not None:
             if replaced.size:  # an empty file only reserves the name

@@ -17,7 +17,7 @@ from litefs_django.db.used_ids.upload_names import DELETED, marker
 from litefs_django.directories import links
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.store import PART_SIZE, Store
-from litefs_django.directories.tree import Entry, Tree, as_error, split
+from litefs_django.directories.tree import Tree, TreeEntry, as_error, split
 
 # These errors are not caused by a single file.
 OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
@@ -219,7 +219,7 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
         mark = _mark(name, digest)
         if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
             return
-        entry = Entry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
+        entry = TreeEntry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
         with suppress(FileExistsError):  # another node has just created it, so compare below
             if store.find(f"/{name}") is None:
                 put(store, name, file, entry, replaces=NO_FILE, mark=mark)
@@ -243,7 +243,7 @@ def _is_deleted(tree: Tree, name: str) -> bool:
     return tree.has_mark(marker(name)) and tree.find(f"/{name}") is None
 
 
-def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str | None, mark: str) -> None:
+def put(store: Store, name: str, file: IO[bytes], entry: TreeEntry, *, replaces: str | None, mark: str) -> None:
     """Store a file, and create its parents."""
     _refuse_reserved(name)
     make_directories(store, split(f"/{name}")[0])

@@ -16,7 +16,7 @@ from litefs_django.conf import site_conf
 from litefs_django.directories import calls
 from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.store import PART_SIZE, Store
-from litefs_django.directories.tree import Entry, as_error, split
+from litefs_django.directories.tree import TreeEntry, as_error, split
 from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 
 logger = logging.getLogger("litefs_django.directories")
@@ -43,7 +43,7 @@ class File:
     `lock` protects the content and the entries. `Inodes` changes `path` and `handles`, under its own lock.
     """
 
-    def __init__(self, store: Store, number: int, path: str | None, entry: Entry) -> None:
+    def __init__(self, store: Store, number: int, path: str | None, entry: TreeEntry) -> None:
         self.number = number
         # The place where it is saved, also after another node has replaced it there. None once this node removed it.
         self.path = path
@@ -74,7 +74,7 @@ class File:
         """True if both this version and the last stored one are empty, as those of a lock file."""
         return not self.entry.size and not self._stored.size
 
-    def has_content_of(self, stored: Entry) -> bool:
+    def has_content_of(self, stored: TreeEntry) -> bool:
         is_same = stored.content == self.entry.content or (self.is_empty and not stored.size)
         return is_same and not stored.is_directory and not self.error
 
@@ -82,7 +82,7 @@ class File:
         if self.error:
             raise as_error(self.error)
 
-    def refresh(self, stored: Entry) -> None:
+    def refresh(self, stored: TreeEntry) -> None:
         """Take the mode and the times from the database, unless the file is being changed."""
         # The caller has the lock of `Inodes`, which comes after a file's own. Waiting here could deadlock.
         if self.lock.acquire(blocking=False):

@@ -17,7 +17,7 @@ from litefs_django.directories.handles import Handle, Handles
 from litefs_django.directories.inodes import Directory, Inode
 from litefs_django.directories.namespace import Namespace
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import NEW_ROOT, Entry, as_error, split
+from litefs_django.directories.tree import NEW_ROOT, TreeEntry, as_error, split
 
 # A hidden directory with an empty file for each name that was used. With this identity, a file's path is its mark.
 _MARKS = NEW_ROOT._replace(identity=DELETED.removesuffix("/"))
@@ -70,7 +70,7 @@ class FileSystem:
         if not version and not self._store.has_mark(path, path):
             return None
         with self._inodes.lock:
-            return self._inodes.add(None, Entry(stat.S_IFREG, 0, version or 0, 0, None))
+            return self._inodes.add(None, TreeEntry(stat.S_IFREG, 0, version or 0, 0, None))
 
     def forget(self, request: Request, lookups: int) -> None:
         with self._inodes.lock:
@@ -94,10 +94,10 @@ class FileSystem:
     def read_link(self, request: Request) -> bytes:
         return self._target(self._inode(request).entry)
 
-    def _target(self, entry: Entry) -> bytes:
+    def _target(self, entry: TreeEntry) -> bytes:
         return os.fsencode(links.for_mount(self._store.read_link(entry), self._root))
 
-    def _as_shown(self, entry: Entry) -> Entry:
+    def _as_shown(self, entry: TreeEntry) -> TreeEntry:
         """Give a link the size of its target on this node. Programs choose their buffer by that."""
         return entry._replace(size=len(self._target(entry))) if entry.is_link else entry
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from litefs_django.directories.database import CHUNK_SIZE
-from litefs_django.directories.tree import Entry, as_error
+from litefs_django.directories.tree import TreeEntry, as_error
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -248,15 +248,15 @@ def parse_forgotten(data: memoryview) -> Iterable[tuple[int, int]]:
 # Replies. Other nodes change names and attributes, so Linux may keep them for 0 seconds.
 
 
-def as_attributes(inode: int, entry: Entry, links: int) -> bytes:
+def as_attributes(inode: int, entry: TreeEntry, links: int) -> bytes:
     return bytes(16) + _pack_attributes(inode, entry, links)
 
 
-def as_name(inode: int, entry: Entry) -> bytes:
+def as_name(inode: int, entry: TreeEntry) -> bytes:
     return struct.pack("=Q32x", inode) + _pack_attributes(inode, entry, 1)
 
 
-def _pack_attributes(inode: int, entry: Entry, links: int) -> bytes:
+def _pack_attributes(inode: int, entry: TreeEntry, links: int) -> bytes:
     times = (entry.modified, entry.modified, entry.changed)
     seconds, nanoseconds = zip(*(divmod(time, 10**9) for time in times), strict=True)
     blocks = (entry.size + 511) // 512

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from litefs_django.directories.file import File
 from litefs_django.directories.fuse import ROOT
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import NEW_ROOT, Entry, as_error
+from litefs_django.directories.tree import NEW_ROOT, TreeEntry, as_error
 
 # Linux looks up a name before each use, so a closed file is needed only for a moment.
 _MAX_CLOSED = 1000
@@ -28,7 +28,7 @@ class Directory:
 
     number: int
     path: str | None  # where Linux has it; None once this node has removed it
-    entry: Entry
+    entry: TreeEntry
     parent: int = ROOT  # the inode in which Linux has it
     lookups: int = 0  # the replies that Linux has not forgotten
 
@@ -74,7 +74,7 @@ class Inodes:
                 return path
             self.lock.wait()
 
-    def assign(self, path: str, entry: Entry, parent: int = ROOT) -> Inode:
+    def assign(self, path: str, entry: TreeEntry, parent: int = ROOT) -> Inode:
         """Return the inode for an entry of the database, and count that as a lookup.
 
         A directory that another node has moved gets a second inode. Linux allows only one place for the first, and
@@ -90,7 +90,7 @@ class Inodes:
         self._count_lookup(inode)
         return inode
 
-    def add(self, path: str | None, entry: Entry, parent: int = ROOT) -> Inode:
+    def add(self, path: str | None, entry: TreeEntry, parent: int = ROOT) -> Inode:
         """Return a new inode, which replaces the path's old one, and count that as a lookup."""
         number = next(self._numbers)
         inode = Directory(number, path, entry, parent) if entry.is_directory else File(self._store, number, path, entry)

@@ -13,7 +13,7 @@ from litefs_django.directories.changes import ANY_FILE, NO_FILE
 from litefs_django.directories.file import File
 from litefs_django.directories.inodes import Directory, Inode, Inodes
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry, as_error, new_id, split
+from litefs_django.directories.tree import TreeEntry, as_error, new_id, split
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -82,7 +82,7 @@ class Namespace:
         with self.inodes.lock:
             if file is None:
                 now = time.time_ns()
-                entry = Entry(stat.S_IFREG | stat.S_IMODE(mode), 0, now, now, None)
+                entry = TreeEntry(stat.S_IFREG | stat.S_IMODE(mode), 0, now, now, None)
                 file = self.inodes.add(self.path_of(parent, name), entry)
                 assert isinstance(file, File)
                 file.replaces = ANY_FILE if ignores_old_file else NO_FILE
@@ -124,7 +124,9 @@ class Namespace:
         self._store.change("make_directory", path, permissions, identity, paths=[path, identity])
         now = time.time_ns()
         with self.inodes.lock:
-            return self.inodes.add(path, Entry(stat.S_IFDIR | permissions, 0, now, now, None, identity), parent.number)
+            return self.inodes.add(
+                path, TreeEntry(stat.S_IFDIR | permissions, 0, now, now, None, identity), parent.number
+            )
 
     def make_link(self, path: str, target: bytes) -> Inode:
         entry = self._store.add_link(path, target, time.time_ns())

@@ -20,7 +20,7 @@ from litefs_django.directories import calls, database, replica
 from litefs_django.directories.changes import NO_FILE, NewFile
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.primary_tree import NoAnswer, PrimaryTree
-from litefs_django.directories.tree import Entry, Tree, as_error, new_id
+from litefs_django.directories.tree import Tree, TreeEntry, as_error, new_id
 from litefs_django.ipc import shared_mounts
 from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 from litefs_django.system.errors import MountError
@@ -108,7 +108,7 @@ class Store:
                 raise
         return read(Tree(None, self.name))
 
-    def find(self, path: str) -> Entry | None:
+    def find(self, path: str) -> TreeEntry | None:
         return self.query(lambda tree: tree.find(path), path)
 
     def full_path(self, path: str) -> str | None:
@@ -117,7 +117,7 @@ class Store:
     def has_mark(self, mark: str, path: str = "") -> bool:
         return self.query(lambda tree: tree.has_mark(mark), path)
 
-    def read(self, entry: Entry, offset: int, size: int) -> bytes:
+    def read(self, entry: TreeEntry, offset: int, size: int) -> bytes:
         key = entry.content or ""
         try:
             return self._query_newest(lambda tree: tree.read(entry, offset, size), key)
@@ -127,7 +127,7 @@ class Store:
                 raise
         return self._query_newest(lambda tree: tree.read(entry, offset, size), key)
 
-    def copy(self, entry: Entry, target: IO[bytes]) -> None:
+    def copy(self, entry: TreeEntry, target: IO[bytes]) -> None:
         for offset in range(0, entry.size, PART_SIZE):
             target.write(self.read(entry, offset, PART_SIZE))
         target.flush()
@@ -140,7 +140,7 @@ class Store:
         """Return the bytes for one transaction."""
         return PART_SIZE if not database.is_on_litefs() or node.is_primary() else _SENT_PART_SIZE
 
-    def save(self, path: str, source: int, entry: Entry, replaces: str | None, mark: str = "") -> Entry:
+    def save(self, path: str, source: int, entry: TreeEntry, replaces: str | None, mark: str = "") -> TreeEntry:
         """Store the first `entry.size` bytes of the file with this descriptor. `Changes.store` explains the rest."""
         if entry.size > MAX_FILE_SIZE:
             raise as_error(errno.EFBIG)
@@ -165,14 +165,14 @@ class Store:
         self._announce(outcome, [path])
         return entry._replace(content=content, identity="")  # the primary has chosen that
 
-    def add_link(self, path: str, target: bytes, modified: int, mark: str = "") -> Entry:
+    def add_link(self, path: str, target: bytes, modified: int, mark: str = "") -> TreeEntry:
         """Create a symbolic link. links.py has the format of `target`."""
-        entry = Entry(stat.S_IFLNK | 0o777, len(target), modified, modified, new_id())
+        entry = TreeEntry(stat.S_IFLNK | 0o777, len(target), modified, modified, new_id())
         arguments = [path, entry.content, entry.size, entry.mode, modified, NO_FILE, mark]
         self._announce(self._call("store", arguments, lambda: target), [path])
         return entry
 
-    def read_link(self, entry: Entry) -> bytes:
+    def read_link(self, entry: TreeEntry) -> bytes:
         return self.read(entry, 0, entry.size)
 
     def add_files(self, files: Sequence[NewFile], data: bytes) -> None:

@@ -29,7 +29,7 @@ _BY_IDENTITY = "FROM litefs_entries WHERE directory = %s AND identity = %s AND c
 _FULL_PATH = f"SELECT parent || '/' || name {_BY_IDENTITY}"
 
 
-class Entry(NamedTuple):
+class TreeEntry(NamedTuple):
     """A file, a directory or a symbolic link, whose content is its target. The times are nanoseconds of Unix time.
 
     A file that is not stored yet has no `content`, and no `identity`.
@@ -54,7 +54,7 @@ class Entry(NamedTuple):
     def is_link(self) -> bool:
         return stat.S_ISLNK(self.mode)
 
-    def with_attributes(self, permissions: int | None, modified: int | None) -> Entry:
+    def with_attributes(self, permissions: int | None, modified: int | None) -> TreeEntry:
         """Return the entry after chmod() or utime(). None keeps a value."""
         return self._replace(
             mode=self.mode if permissions is None else stat.S_IFMT(self.mode) | permissions,
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
         )
 
 
-NEW_ROOT = Entry(stat.S_IFDIR | 0o755, 0, 0, 0, None)
+NEW_ROOT = TreeEntry(stat.S_IFDIR | 0o755, 0, 0, 0, None)
 
 
 def as_error(number: int) -> OSError:
@@ -80,10 +80,10 @@ def new_id() -> str:
     return secrets.token_hex(12)
 
 
-def _as_entry(row: Sequence[Any]) -> Entry:
+def _as_entry(row: Sequence[Any]) -> TreeEntry:
     """Return the entry for all columns of a row. An entry of version 1 gets the identity that it keeps later."""
     _, parent, name, *values = row
-    entry = Entry(*values)
+    entry = TreeEntry(*values)
     if not name:
         return entry._replace(identity="")
     if not entry.identity:
@@ -118,7 +118,7 @@ class Tree:
         rows = self.rows("PRAGMA user_version")
         return int(rows[0][0]) if rows else 0
 
-    def find(self, path: str) -> Entry | None:
+    def find(self, path: str) -> TreeEntry | None:
         row = self._find_row(path)
         if row is None:
             return None if path else NEW_ROOT
@@ -171,7 +171,7 @@ class Tree:
                 return None
         return self.rows(sql, *values)  # they may just have been migrated
 
-    def descendants(self, path: str) -> Iterator[tuple[str, Entry]]:
+    def descendants(self, path: str) -> Iterator[tuple[str, TreeEntry]]:
         """Yield each entry below a full path, with its own. A parent comes before its children."""
         # "0" follows "/".
         sql = (
@@ -182,7 +182,7 @@ class Tree:
             _, parent, name, *_ = row
             yield f"{parent}/{name}", _as_entry(row)
 
-    def read(self, entry: Entry, offset: int, size: int) -> bytes:
+    def read(self, entry: TreeEntry, offset: int, size: int) -> bytes:
         """Return a part of a file. Raise ESTALE if its content is gone."""
         size = min(size, entry.size - offset)
         if size <= 0:
@@ -191,7 +191,7 @@ class Tree:
         last = (offset + size - 1) // CHUNK_SIZE
         return b"".join(self.chunks(entry, first, last))[start : start + size]
 
-    def chunks(self, entry: Entry, first: int, last: int) -> list[bytes]:
+    def chunks(self, entry: TreeEntry, first: int, last: int) -> list[bytes]:
         """Return the chunks with these numbers. Raise ESTALE if any is gone."""
 
         def select(column: str) -> list[Any]:

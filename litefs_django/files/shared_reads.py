@@ -20,7 +20,7 @@ from litefs_django.conf import site_conf
 from litefs_django.db import current_request
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry, Tree
+from litefs_django.directories.tree import Tree, TreeEntry
 from litefs_django.files.chunk_reader import BLOCK_SIZE, MEGABYTE, ChunkReader, Chunks, megabytes_per_query
 from litefs_django.ipc import shared_mounts
 
@@ -32,7 +32,7 @@ class SharedFile(NamedTuple):
 
     store: Store
     path: str
-    entry: Entry
+    entry: TreeEntry
 
     def open(self) -> io.BufferedReader:
         return io.BufferedReader(_Reader(self), BLOCK_SIZE)

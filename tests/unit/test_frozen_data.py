@@ -124,9 +124,9 @@ def test_the_backup(thawed: Thawed, tmp_path: Path) -> None:
         store = thawed.store(database)
         restored(store, copy)
         assert frozen.tables(copy) == tables, database
-        mark = Catalog(store).mark
-        assert mark is not None
-        assert (mark.node, mark.cluster) == (facts.primary, facts.cluster_id)
+        manifest = Catalog(store).manifest
+        assert manifest is not None
+        assert (manifest.node, manifest.cluster) == (facts.primary, facts.cluster_id)
         assert NodeRecord(thawed.data(facts.primary), database, store.url).has_written
     histories = [(each.history.name, each.gaps) for each in overview(Catalog(thawed.store(DATABASE)))]
     assert histories == ([("0", []), ("1", [])] if thawed.archive.has_histories else [("0", [])])

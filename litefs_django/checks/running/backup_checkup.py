@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from litefs_django.backup.bucket import WRITE_INTERVAL, Bucket, endpoint_variable
 from litefs_django.backup.errors import BackupError
-from litefs_django.backup.records import read_mark
+from litefs_django.backup.records import read_manifest
 from litefs_django.backup.status_file import UPLOAD_CUT_OFF, UPLOAD_FIX, is_recent_upload
 from litefs_django.backup.storage import Storage
 from litefs_django.backup.store import BackupStore, database_url
@@ -124,7 +124,7 @@ def _try(step: Callable[[], object]) -> Explanation | None:
 
 def _check_owner(url: str, name: str, cluster_id: str | None) -> Iterator[Finding]:
     """Report a backup that another cluster writes, and uploads that were cut off. Raise TimeoutError."""
-    owner = run_in_thread(lambda: read_mark(BackupStore(url, mkdir=False))).result(_TIMEOUT)
+    owner = run_in_thread(lambda: read_manifest(BackupStore(url, mkdir=False))).result(_TIMEOUT)
     if owner is not None and owner.cluster not in (None, cluster_id):
         yield Finding(
             "error" if cluster_id else "warning",

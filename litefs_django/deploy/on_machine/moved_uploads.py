@@ -29,7 +29,7 @@ from litefs_django.deploy.node_settings import MEDIA, SHARED_STORAGE
 from litefs_django.directories import copying
 from litefs_django.directories.changes import ANY_FILE
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry
+from litefs_django.directories.tree import TreeEntry
 from litefs_django.ipc.shared_mounts import MAX_FILE_SIZE
 
 _BATCH = 500  # markers in one transaction
@@ -128,7 +128,7 @@ def _copy(store: Store, file: Any) -> None:
     """Store one upload, unless the directory has the same content under its name."""
     name = _name_on_disk(file.name)
     created_ns = int(file.created.timestamp() * 1e9)
-    entry = Entry(stat.S_IFREG | 0o644, file.size, modified=created_ns, changed=0, content=None)
+    entry = TreeEntry(stat.S_IFREG | 0o644, file.size, modified=created_ns, changed=0, content=None)
     version = version_mark(marker(name), 0)  # which the URLs of all uploads in the database have
     # That module can only be imported if its app is installed.
     open_file = import_string("litefs_django.files.storage.open_file")

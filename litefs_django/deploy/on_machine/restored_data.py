@@ -148,10 +148,10 @@ def _hash(salt: str) -> str:
 
 
 def _has_begun() -> bool:
-    from litefs_django.backup.records import read_mark  # needs the extra "backup"
+    from litefs_django.backup.records import read_manifest  # needs the extra "backup"
 
     try:
-        return read_mark(_open_store()) is not None
+        return read_manifest(_open_store()) is not None
     except BackupError:
         # The directory does not exist yet.
         return False

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.backup.records import read_mark, write_mark
+from litefs_django.backup.records import read_manifest, write_manifest
 from litefs_django.backup.store import BackupStore
 from litefs_django.directories.database import NAME as FILES
 from tests.support.applications import IDLE, python
@@ -112,9 +112,9 @@ def test_files_return_after_a_start_without_the_backup(
     lost.stop()
     if size == 1:  # as if the backup of the files had begun before LiteFS knew its cluster
         files_store = BackupStore(f"file://{tmp_path}/store/{FILES}", mkdir=False)
-        mark = read_mark(files_store)
-        assert mark is not None
-        write_mark(files_store, replace(mark, cluster=None))
+        manifest = read_manifest(files_store)
+        assert manifest is not None
+        write_manifest(files_store, replace(manifest, cluster=None))
 
     empty = tmp_path / ("store" if mistake == "disk" else "typo")
     (tmp_path / "store").rename(tmp_path / "away")

@@ -12,7 +12,7 @@ from threading import Thread
 
 import pytest
 
-from litefs_django.backup.records import Mark, write_mark
+from litefs_django.backup.records import BackupManifest, write_manifest
 from litefs_django.backup.store import BackupStore
 from litefs_django.checks.running import backup_checkup
 from litefs_django.cluster.peers.certificates import issue
@@ -100,7 +100,9 @@ def test_directories(node: Node, tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_backup_of_another_cluster(node: Node, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/backup"
-    write_mark(BackupStore(f"{url}/{DATABASE}"), Mark(node="web9", cluster="LFSC0000000000000009", token="token"))
+    write_manifest(
+        BackupStore(f"{url}/{DATABASE}"), BackupManifest(node="web9", cluster="LFSC0000000000000009", token="token")
+    )
     assert backup_finding(node, url)[0] == "warning"
     node.data.mkdir(parents=True)
     (node.data / "clusterid").write_text("LFSC0000000000000001\n")

@@ -15,7 +15,7 @@ from litefs_django.backup.database_backup import DatabaseBackup
 from litefs_django.backup.errors import BackupError, Conflict, MissingFile
 from litefs_django.backup.maintenance import Maintenance
 from litefs_django.backup.node_record import NodeRecord, Permit
-from litefs_django.backup.records import read_mark
+from litefs_django.backup.records import read_manifest
 from litefs_django.backup.storage import ListedFile
 from litefs_django.backup.store import BackupStore
 from litefs_django.backup.takeover import Successor
@@ -151,8 +151,8 @@ class Node:
 
     def take_over(self) -> None:
         """Do what litefs_backups --take-over does."""
-        mark = read_mark(self.store)
-        self.record.grant(Permit(mark.token if mark else "", is_forced=True))
+        manifest = read_manifest(self.store)
+        self.record.grant(Permit(manifest.token if manifest else "", is_forced=True))
         self.tick()
 
     def tick(self, *, maintains: bool = True) -> None:

@@ -17,7 +17,7 @@ from litefs_django.backup.errors import NotInBackup, Waiting
 from litefs_django.backup.job import Job, Role, Shared
 from litefs_django.backup.node_record import NodeRecord
 from litefs_django.backup.process_config import BackupConfig
-from litefs_django.backup.records import read_mark
+from litefs_django.backup.records import read_manifest
 from litefs_django.backup.status_file import StatusFile
 from litefs_django.backup.store import SNAPSHOTS, BackupStore
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
@@ -88,9 +88,9 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exce
         leader = Job("db", shared, storing, maintaining, None)
         leader._report.publish(leader._report.status, error)
         Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), Role.PRIMARY)
-    mark = read_mark(node.store)
-    assert mark is not None
-    assert mark.term == epoch
+    manifest = read_manifest(node.store)
+    assert manifest is not None
+    assert manifest.term == epoch
 
 
 def test_the_files_do_not_queue_behind_the_databases_that_wait_for_them(

@@ -160,20 +160,20 @@ def test_failing_upload(node: Node, server: Imitation, can_abort: bool) -> None:
 
 
 def test_upload_of_a_killed_process(node: Node, server: Imitation) -> None:
-    name, marks = "site/db/litefs_django.json", []
+    name, manifests = "site/db/litefs_django.json", []
 
-    def keep_mark(request: Request) -> None:
+    def keep_manifest(request: Request) -> None:
         if request.kind == "PART":
-            marks.append(server.files[name])
+            manifests.append(server.files[name])
 
-    server.fault = keep_mark
+    server.fault = keep_manifest
     node.tick()
-    server.files[name] = marks[0]
+    server.files[name] = manifests[0]
     node.start()
     node.tick()
-    mark = Catalog(node.store).mark
-    assert mark is not None
-    assert mark.unfinished_at
+    manifest = Catalog(node.store).manifest
+    assert manifest is not None
+    assert manifest.unfinished_at
 
 
 def test_snapshot_outlasts_errors(node: Node, server: Imitation) -> None:

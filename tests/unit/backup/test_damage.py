@@ -118,11 +118,11 @@ def test_only_snapshot(node: Node, restore: Restore, storage: MemoryStorage, dam
 
 @each_damage
 @pytest.mark.parametrize("restarts", [False, True])
-def test_mark(node: Node, restore: Restore, storage: MemoryStorage, damage: str, restarts: bool) -> None:
+def test_manifest(node: Node, restore: Restore, storage: MemoryStorage, damage: str, restarts: bool) -> None:
     states = node.write(2)
     destroy(storage, "litefs_django.json", damage)
     if restarts:
         node.start()
     assert_states(restore, states | node.write(2))
     assert node.error is None
-    assert Catalog(node.store).mark is not None
+    assert Catalog(node.store).manifest is not None

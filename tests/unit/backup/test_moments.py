@@ -80,7 +80,7 @@ def test_middle_of_a_second(node: Node, restore: Restore) -> None:
 
 
 def test_after_the_end(node: Node, restore: Restore, storage: MemoryStorage, clock: Clock) -> None:
-    """Without a later file, only the owner's mark shows that nothing was written."""
+    """Without a later file, only the owner's manifest shows that nothing was written."""
     stored = node.write(2)
     node.wait(100)
     assert restore(clock.now - 2) == node.state
@@ -92,7 +92,7 @@ def test_after_the_end(node: Node, restore: Restore, storage: MemoryStorage, clo
     assert restore(error.value.before) == stored[max(stored)]
 
 
-def test_waiting_for_the_mark(node: Node, restore: Restore, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_the_manifest(node: Node, restore: Restore, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     node.wait(1)
     node.wait(10)
     moment = clock.now - 1

@@ -65,15 +65,15 @@ def test_owner_has_lost_its_transaction_as_a_replica(node: Node, restore: Restor
     assert restore() == returned.state
 
 
-@pytest.mark.parametrize("has_written_mark", [True, False])
+@pytest.mark.parametrize("has_written_manifest", [True, False])
 def test_power_cut_in_a_takeover(
-    node: Node, restore: Restore, storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch, has_written_mark: bool
+    node: Node, restore: Restore, storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch, has_written_manifest: bool
 ) -> None:
     second = node.replica("second")
     node.write()
     with monkeypatch.context() as patch:
         patch.setattr(NodeRecord, "record_takeover", lambda *arguments: None)
-        for is_written in (has_written_mark, False):
+        for is_written in (has_written_manifest, False):
             patch.setattr(storage, "fault", refuse("" if is_written else "write"))
             node.start()
             node.tick()

@@ -127,7 +127,7 @@ def test_clone(node: Node, restore: Restore, is_idle: bool) -> None:
 
 
 @pytest.mark.parametrize("is_outage", [True, False], ids=["after an outage", "with a clock that is ahead"])
-def test_clone_that_finds_an_old_mark(node: Node, storage: MemoryStorage, clock: Clock, is_outage: bool) -> None:
+def test_clone_that_finds_an_old_manifest(node: Node, storage: MemoryStorage, clock: Clock, is_outage: bool) -> None:
     clone = node.copy("clone")
     clone.tick()
     storage.fault = refuse() if is_outage else refuse("")
@@ -144,7 +144,7 @@ def test_clone_that_finds_an_old_mark(node: Node, storage: MemoryStorage, clock:
 
 
 def test_former_owner_that_is_still_stopping(node: Node) -> None:
-    """The new primary has just restarted, so the mark does not name it."""
+    """The new primary has just restarted, so the manifest does not name it."""
     second = node.copy("second")
     second.tick()
     node.wait(2)

@@ -1,16 +1,16 @@
-"""Without a standby, the role is the only evidence. The node is a fake, so that it can lose the role at this point."""
+"""Without a standby, the role is the only confirmation. The node is a fake, so it can lose the role at this point."""
 
 from __future__ import annotations
 
 from unittest.mock import Mock
 
-from litefs_django.db.confirmed_reads import Evidence
+from litefs_django.db.confirmed_reads import ReadConfirmation
 
 
 def test_a_lost_role_without_a_standby() -> None:
     file = Mock(settings=Mock(has_fixed_primary=False))
     file.received_file().grant.return_value = 0
-    evidence = Evidence(file)
-    assert evidence.find_doubt() == ""
+    confirmation = ReadConfirmation(file)
+    assert confirmation.find_doubt() == ""
     file.is_primary.return_value = False
-    assert evidence.find_doubt() == "this node has lost the primary role"
+    assert confirmation.find_doubt() == "this node has lost the primary role"

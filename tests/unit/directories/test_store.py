@@ -8,7 +8,7 @@ import pytest
 
 from litefs_django.directories import calls
 from litefs_django.directories.store import PART_SIZE, Store
-from litefs_django.directories.tree import Entry
+from litefs_django.directories.tree import TreeEntry
 from tests.support.machine import wait_until
 
 PARTS = 100
@@ -24,7 +24,7 @@ def test_a_change_does_not_wait_for_large_files(store: Store, monkeypatch: pytes
         return calls.AppliedChange(0, None)
 
     monkeypatch.setattr(calls, "run", run)
-    entry = Entry(0o100644, PARTS * PART_SIZE, 0, 0, None)
+    entry = TreeEntry(0o100644, PARTS * PART_SIZE, 0, 0, None)
     with open(os.devnull, "rb") as file, ThreadPoolExecutor() as threads:
         for path in ("/a", "/b"):
             threads.submit(store.save, path, file.fileno(), entry, None)

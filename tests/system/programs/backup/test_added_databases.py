@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
-from litefs_django.backup.records import Mark, write_mark
+from litefs_django.backup.records import BackupManifest, write_manifest
 from litefs_django.backup.store import BackupStore, database_url
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.connections import run_python
@@ -55,7 +55,10 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     third = make_cluster(2, tmp_path / "3", election="static", tables=False, BACKUP=url)
     BackupStore(database_url(url, "litefs_check-web1")).write_json("files/small", {})
     for folder in ("other.sqlite3", f"staging/{DATABASE}"):
-        write_mark(BackupStore(database_url(url, folder)), Mark(node="", cluster="", token="", site=["other.sqlite3"]))
+        write_manifest(
+            BackupStore(database_url(url, folder)),
+            BackupManifest(node="", cluster="", token="", site=["other.sqlite3"]),
+        )
     first.start_and_wait()
     for name in (DATABASE, ODD, "gone"):
         add_names(first, "a", database=name)

@@ -12,7 +12,7 @@ import pytest
 from django.core.management.base import OutputWrapper
 from django.test import override_settings
 
-from litefs_django.backup.records import Mark, write_mark
+from litefs_django.backup.records import BackupManifest, write_manifest
 from litefs_django.backup.store import BackupStore
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -91,7 +91,7 @@ def test_hash_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     settings.backup = f"file://{tmp_path}"
     with pytest.raises(DeployError, match="has not begun"):
         restored_data.record_key()
-    write_mark(store, Mark(node="web1", cluster=None, token="a"))
+    write_manifest(store, BackupManifest(node="web1", cluster=None, token="a"))
     assert restored_data.is_recorded_key() is None
     with override_settings(SECRET_KEY="hunter2"):
         restored_data.record_key()

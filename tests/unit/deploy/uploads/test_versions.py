@@ -20,7 +20,7 @@ from litefs_django.db.used_ids.upload_names import marker
 from litefs_django.directories import copying, database
 from litefs_django.directories.changes import ANY_FILE
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry
+from litefs_django.directories.tree import TreeEntry
 from tests.unit.directories.conftest import content_of, store
 
 __all__ = ["store"]
@@ -32,7 +32,7 @@ def save(store: Store, name: str, content: bytes = b"text") -> int:
         file.write(content)
         file.flush()
         copying.put(
-            store, name, file, Entry(stat.S_IFREG | 0o640, len(content), 5, 0, None), replaces=ANY_FILE, mark=""
+            store, name, file, TreeEntry(stat.S_IFREG | 0o640, len(content), 5, 0, None), replaces=ANY_FILE, mark=""
         )
     return version(store, name)
 

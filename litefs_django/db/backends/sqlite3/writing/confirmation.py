@@ -1,4 +1,4 @@
-"""The evidence that a commit is saved: first in LiteFS, then on the standby.
+"""The confirmation that a commit is saved: first in LiteFS, then on the standby.
 
 A *TXID* is LiteFS's number for a transaction. A *grant* is the number of one node's time as the primary. In another
 grant, the same TXID can belong to another transaction.
