@@ -7,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from litefs_django.alerts import times
-from litefs_django.alerts.ledger import VERSION, Entry, Ledger
+from litefs_django.alerts.ledger import VERSION, Ledger, LedgerEntry
 from litefs_django.alerts.message import Message, compose
 from litefs_django.alerts.view import View
 from litefs_django.health.rules import Rule
 from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _PROMPT_CHANGES = 3  # changes of the primary in a day, after which further ones are collected
-_CHECKS_AFTER_CHANGE = 3  # beyond PATIENCE, until the failure that has caused a change is reported
+_CHECKS_AFTER_CHANGE = 3  # beyond REPORT_TIMEOUT, until the failure that has caused a change is reported
 
 
 @dataclass(slots=True)
@@ -22,7 +22,7 @@ class _Channel:
     """The state of sending to one recipient."""
 
     is_busy: bool = False  # from the start of an attempt until `finish`
-    news: dict[str, Entry] = field(default_factory=dict)  # of the last attempt
+    news: dict[str, LedgerEntry] = field(default_factory=dict)  # of the last attempt
     tried_at: float = float("-inf")
     waiting_since: float | None = None  # while there is work, but it is not this node's turn yet
     failures: int = 0  # in a row
@@ -125,7 +125,7 @@ class Dispatcher:
         if name in self._channels:
             self._channels[name].failures = 0
 
-    def _has_work(self, name: str, news: dict[str, Entry], now: float) -> bool:
+    def _has_work(self, name: str, news: dict[str, LedgerEntry], now: float) -> bool:
         """Return True if a channel has news that are due, or must be tried again."""
         channel = self._channels[name]
         delay = self._change_delay(name, now)
@@ -145,7 +145,7 @@ class Dispatcher:
         changes = self._ledger.of_kind("change").values()
         sent_today = [change for change in changes if name not in change.pending and now - change.made_at < times.DAY]
         number = len(sent_today) + 1  # of the next change
-        delay = times.PATIENCE + _CHECKS_AFTER_CHANGE * times.INTERVAL
+        delay = times.REPORT_TIMEOUT + _CHECKS_AFTER_CHANGE * times.INTERVAL
         return times.damped(delay, repetitions=number - _PROMPT_CHANGES)
 
     def _rank(self, channel: str, view: View, now: float) -> int:

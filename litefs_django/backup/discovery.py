@@ -10,7 +10,7 @@ from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.errors import NotInBackup
 from litefs_django.backup.litestream_format import SECOND
 from litefs_django.backup.plan import plan
-from litefs_django.backup.restore import PATIENCE
+from litefs_django.backup.restore import RETRY_TIMEOUT
 from litefs_django.backup.store import BackupStore, database_url, in_parallel
 from litefs_django.conf.validators import database_name_problem
 
@@ -23,15 +23,15 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
     def is_added(name: str) -> bool:
         if name in configured or database_name_problem(name):
             return False
-        catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, patience=PATIENCE))
-        if catalog.mark is None:  # Litestream's own files have no term
-            return any(catalog.header(file).term for file in catalog.all_snapshots[-1:])
-        site = catalog.mark.site
+        catalog = Catalog(BackupStore(database_url(url, name), mkdir=False, retry_timeout=RETRY_TIMEOUT))
+        if catalog.manifest is None:  # Litestream's own files have no epoch
+            return any(catalog.header(file).epoch for file in catalog.all_snapshots[-1:])
+        site = catalog.manifest.site
         if not site and not configured:  # a site that has only added databases
             return True
         return not set(site).isdisjoint(configured)
 
-    base = BackupStore(url, mkdir=False, patience=PATIENCE)
+    base = BackupStore(url, mkdir=False, retry_timeout=RETRY_TIMEOUT)
     names = base.storage.directories("")
     if base.is_directory:  # its names stay quoted as in the URL, so any other name is not ours
         names = [unquote(name) for name in names if name.isascii() and quote(unquote(name)) == name]
@@ -63,7 +63,7 @@ def _prove_absence(catalog: Catalog, time: float, keep: float, nearest: float | 
     `nearest` is the last Unix time before that which can be restored.
     """
     if not catalog.all_snapshots:
-        has_had_snapshot = catalog.mark is not None and catalog.mark.proved_at is not None
+        has_had_snapshot = catalog.manifest is not None and catalog.manifest.proved_at is not None
         return None if has_had_snapshot else "its backup has no snapshot"
     first = catalog.header(catalog.all_snapshots[0]).time
     if first > time:

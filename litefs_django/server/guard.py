@@ -22,10 +22,10 @@ from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.monitoring.endpoints import is_endpoint
-from litefs_django.server.admission import PATIENCE, Gate
+from litefs_django.server.admission import OVERLOAD_TIMEOUT, Gate
+from litefs_django.server.buffers import Upload, parse_start
 from litefs_django.server.request_head import Head
 from litefs_django.server.routes import PROBE, find_view
-from litefs_django.server.spool import Upload, parse_start
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
 
@@ -43,7 +43,7 @@ _REASONS = {
 }
 
 
-class Refusal(NamedTuple):
+class RefusalResponse(NamedTuple):
     status: int
     reason: str
     headers: list[tuple[str, str]]
@@ -59,8 +59,8 @@ class Guard:
         self._listeners = [listener.fileno() for listener in worker.sockets]
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
-        self.gate = Gate(threads, self.max_waiting, transfers, self._has_backlog)
-        self._refusals: dict[tuple[ErrorPage, str], Refusal] = {}
+        self.gate = Gate(threads, self.max_waiting, transfers, self._has_pending_connections)
+        self._refusals: dict[tuple[ErrorPage, str], RefusalResponse] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
@@ -105,7 +105,7 @@ class Guard:
             return Upload(inf)
         return Upload(max(self._settings.max_upload_size, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))
 
-    def refuse(self, page: ErrorPage, accept: str) -> Refusal:
+    def refuse(self, page: ErrorPage, accept: str) -> RefusalResponse:
         """Count the refusal, and return its response. `accept` is the request's header."""
         self.count(page)
         variant = _variant(page, accept)
@@ -113,7 +113,7 @@ class Guard:
             self._refusals[variant] = _render(*variant)
         return self._refusals[variant]
 
-    def rendered(self, page: ErrorPage, accept: str) -> Refusal | None:
+    def rendered(self, page: ErrorPage, accept: str) -> RefusalResponse | None:
         """Return the response of an earlier refusal. Rendering may run the site's code, and fail."""
         return self._refusals.get(_variant(page, accept))
 
@@ -136,9 +136,9 @@ class Guard:
         if start is None or start + 1 >= self._started:
             return 0.0
         left = start + _MAX_HOLD - time.time()
-        return time.monotonic() + left if left > PATIENCE else 0.0
+        return time.monotonic() + left if left > OVERLOAD_TIMEOUT else 0.0
 
-    def _has_backlog(self) -> bool:
+    def _has_pending_connections(self) -> bool:
         """Return True if connections wait in the kernel, and this worker would accept them."""
         if not self._worker.is_accepting():
             return False
@@ -154,7 +154,7 @@ def _parse_waited(header: str) -> float:
         seconds = float(header or 0)
     except ValueError:
         return 0.0
-    return max(0.0, min(seconds, PATIENCE - 2 * _NOTICEABLE))
+    return max(0.0, min(seconds, OVERLOAD_TIMEOUT - 2 * _NOTICEABLE))
 
 
 def is_event_stream(headers: Iterable[tuple[str, str]]) -> bool:
@@ -190,8 +190,8 @@ def _variant(page: ErrorPage, accept: str) -> tuple[ErrorPage, str]:
     return page, ""
 
 
-def _render(page: ErrorPage, accept: str) -> Refusal:
+def _render(page: ErrorPage, accept: str) -> RefusalResponse:
     response = page.response(_as_request(accept))
     headers = [(name, value) for name, value in response.items() if name != "Expires"]
     headers.append(("Content-Length", str(len(response.content))))
-    return Refusal(page.status, response.reason_phrase, headers, response.content)
+    return RefusalResponse(page.status, response.reason_phrase, headers, response.content)

@@ -17,7 +17,7 @@ from django.utils.http import http_date
 
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
-from litefs_django.server.guard import Guard, Refusal, record_wait
+from litefs_django.server.guard import Guard, RefusalResponse, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
@@ -26,8 +26,8 @@ from litefs_django.system.threads import Loop
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 # Seconds, after which gunicorn's own limit for a silent connection begins.
-_PATIENCE = 30.0
-_PATIENCE_AT_STOP = 1.0
+_SILENCE_TIMEOUT = 30.0
+_SILENCE_TIMEOUT_AT_STOP = 1.0
 
 
 class Scheduler(Executor):
@@ -140,10 +140,10 @@ class _FirstBytes:
             self._silent[connection.fileno()] = _Silent(time.monotonic(), proceed)
 
     def _wait(self) -> None:
-        for descriptor, _ in self._poll.poll(_PATIENCE_AT_STOP):
+        for descriptor, _ in self._poll.poll(_SILENCE_TIMEOUT_AT_STOP):
             self._proceed(descriptor)
-        patience = _PATIENCE_AT_STOP if self._is_stopping() else _PATIENCE
-        limit = time.monotonic() - patience
+        timeout = _SILENCE_TIMEOUT_AT_STOP if self._is_stopping() else _SILENCE_TIMEOUT
+        limit = time.monotonic() - timeout
         with self._lock:
             expired = list(takewhile(lambda descriptor: self._silent[descriptor].since < limit, self._silent))
         for descriptor in expired:
@@ -179,7 +179,7 @@ class _Job:
         with suppress(Exception):  # a log handler of the site
             warn_rarely("Closing connections: %s. Raise the service's TasksMax.", error)
 
-    def refuse(self, head: Head, refusal: Refusal) -> None:
+    def refuse(self, head: Head, refusal: RefusalResponse) -> None:
         """Answer without gunicorn and without a thread, because a refusal must cost far less than a page."""
         lines = [f"HTTP/1.1 {refusal.status} {refusal.reason}", f"Date: {http_date()}", "Connection: close"]
         lines += [f"{name}: {value}" for name, value in refusal.headers]

@@ -38,8 +38,8 @@ logger = logging.getLogger(__name__)
 # Seconds that an acquire waits for the positions of other nodes, at most.
 MAX_WAIT = 0.2
 # Seconds and round trips that a node waits for a preferred one, or for missing transactions.
-_PATIENCE = 1.0
-_PATIENCE_TRIPS = 4
+_PREFERENCE_TIMEOUT = 1.0
+_PREFERENCE_TRIPS = 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
 # Seconds that a standby waits for a running node that may have more: after its own restart, or the primary's stop.
@@ -54,7 +54,7 @@ _INCOMPLETE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class CandidacyRefusal:
     """The reason why this node could not become the primary when State.grants was `grants`.
 
     `has_old_data` is True if only nodes that are down may have the newest data.
@@ -88,7 +88,7 @@ class Candidacy:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self.inexact_start = 0  # the grant before which LiteFS may apply more than it has reported in `positions`
         self._tasks = BackgroundTasks()
-        self._refusal: Refusal | None = None
+        self._refusal: CandidacyRefusal | None = None
         self._announced_grants = NOT_ANNOUNCED  # State.grants at the last `_announce`
         # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
         self._election_grants: int | None = None
@@ -97,7 +97,7 @@ class Candidacy:
         self._changed = asyncio.Event()  # for `wait_for_change`
 
     @property
-    def refusal(self) -> Refusal | None:
+    def refusal(self) -> CandidacyRefusal | None:
         """The last refusal; None if there has been a primary since."""
         refusal = self._refusal
         state = self.member.state
@@ -207,17 +207,17 @@ class Candidacy:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
 
         Otherwise, fetch the transactions that other nodes have and this one lacks. There are two limits: one call waits
-        for MAX_WAIT, and all calls of an election leave the lease to a preferred node for `patience` seconds.
+        for MAX_WAIT, and all calls of an election leave the lease to a preferred node for `timeout` seconds.
         """
         member = self.member
         until = now() + MAX_WAIT
         while member.state.lease is None:
             layout = member.layout
-            patience = _PATIENCE + _PATIENCE_TRIPS * layout.farthest(member.name)
-            is_patient = self._seconds_free() < patience
-            has_better = is_patient and any(self._is_preferred(name) for name in layout.candidates)
+            timeout = _PREFERENCE_TIMEOUT + _PREFERENCE_TRIPS * layout.farthest(member.name)
+            may_wait = self._seconds_free() < timeout
+            has_better = may_wait and any(self._is_preferred(name) for name in layout.candidates)
             if not has_better:
-                has_fetched = await self._fetch_from_next(patience)
+                has_fetched = await self._fetch_from_next(timeout)
                 if has_fetched:
                     continue
                 if not self._may_be_behind(layout):
@@ -261,11 +261,11 @@ class Candidacy:
         theirs = self._last_known(hello)
         return theirs is None or not is_behind(theirs, self._txids or {})
 
-    async def _fetch_from_next(self, patience: float) -> bool:
+    async def _fetch_from_next(self, timeout: float) -> bool:
         """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
         own = self.positions
         # This node may have waited that long for a preferred one. It has as long again to begin fetching.
-        if own is None or self._seconds_free() > 2 * patience:
+        if own is None or self._seconds_free() > 2 * timeout:
             return False
         ahead = self._find_nodes_ahead(_last_txids(own))
         if not ahead:
@@ -273,7 +273,7 @@ class Candidacy:
         source = max(ahead, key=lambda name: sum(ahead[name].values()))
         self._fetched_from.add(source)
         grants = self.member.state.grants
-        may_apply_more = await self.fetch(source, grant=grants, positions=own, txids=ahead[source], timeout=patience)
+        may_apply_more = await self.fetch(source, grant=grants, positions=own, txids=ahead[source], timeout=timeout)
         if may_apply_more:
             self.inexact_start = grants + 1
         await self._announce()
@@ -416,7 +416,7 @@ class Candidacy:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
             await self.wait_for_change(ANSWER)
-        refusal = Refusal(reason, self.member.state.grants, has_old_data)
+        refusal = CandidacyRefusal(reason, self.member.state.grants, has_old_data)
         if refusal != self._refusal:
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)

@@ -160,20 +160,20 @@ def test_failing_upload(node: Node, server: Imitation, can_abort: bool) -> None:
 
 
 def test_upload_of_a_killed_process(node: Node, server: Imitation) -> None:
-    name, marks = "site/db/litefs_django.json", []
+    name, manifests = "site/db/litefs_django.json", []
 
-    def keep_mark(request: Request) -> None:
+    def keep_manifest(request: Request) -> None:
         if request.kind == "PART":
-            marks.append(server.files[name])
+            manifests.append(server.files[name])
 
-    server.fault = keep_mark
+    server.fault = keep_manifest
     node.tick()
-    server.files[name] = marks[0]
+    server.files[name] = manifests[0]
     node.start()
     node.tick()
-    mark = Catalog(node.store).mark
-    assert mark is not None
-    assert mark.unfinished_at
+    manifest = Catalog(node.store).manifest
+    assert manifest is not None
+    assert manifest.unfinished_at
 
 
 def test_snapshot_outlasts_errors(node: Node, server: Imitation) -> None:
@@ -185,7 +185,7 @@ def test_snapshot_outlasts_errors(node: Node, server: Imitation) -> None:
 
 
 def test_slow_storage(node: Node, server: Imitation) -> None:
-    """The files of a backlog are sent at the same time, and so are they read for a merge."""
+    """Delayed files are sent at the same time, and so are they read for a merge."""
     node.tick()
     for second in range(10):
         node.disk.commit({1: random.randbytes(4096)}, at=time.time() - 50 + second)
@@ -202,11 +202,11 @@ def test_restore_outlasts_errors(node: Node, server: Imitation, tmp_path: Path, 
     node.tick()
     numbers = count()
     server.fault = lambda request: error(503, "SlowDown") if request.kind == kind and 1 < next(numbers) < 10 else None
-    assert restored(BackupStore(node.store.url, patience=60), tmp_path / "restored") == node.state
+    assert restored(BackupStore(node.store.url, retry_timeout=60), tmp_path / "restored") == node.state
     server.requests.clear()
     server.fault = lambda request: error(403, "AccessDenied")
     with pytest.raises(BackupError, match="AccessDenied"):
-        restored(BackupStore(node.store.url, patience=60), tmp_path / "restored")
+        restored(BackupStore(node.store.url, retry_timeout=60), tmp_path / "restored")
     # Another test may probe this port, with a request that names no file.
     assert len([request for request in server.requests if request != ("GET", "")]) == 1
 

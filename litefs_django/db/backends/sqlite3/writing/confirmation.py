@@ -1,4 +1,4 @@
-"""The evidence that a commit is saved: first in LiteFS, then on the standby.
+"""The confirmation that a commit is saved: first in LiteFS, then on the standby.
 
 A *TXID* is LiteFS's number for a transaction. A *grant* is the number of one node's time as the primary. In another
 grant, the same TXID can belong to another transaction.
@@ -258,7 +258,7 @@ class Confirmation:
         if commits is None or commits <= before.commits:
             # The transaction has changed no page, so it needs no TXID.
             return txid
-        # Mark the database first: other requests can read the rows during the wait, and a signal can end the wait.
+        # Flag the database first: other requests can read the rows during the wait, and a signal can end the wait.
         role.writes_file.record_ignored_commit(role.generation)
         deadline = time.monotonic() + _TXID_TIMEOUT
         txid = role.database_file.last_txid()
