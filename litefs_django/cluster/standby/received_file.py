@@ -23,8 +23,9 @@ from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
 
+from litefs_django.ipc.futex import Futexes
 from litefs_django.ipc.node_file import boottime_ns, name_digest
-from litefs_django.ipc.shared_words import WORD_SIZE, Futexes, map_words, private_words
+from litefs_django.ipc.shared_words import WORD_SIZE, map_words, private_words
 
 NAME = "received"
 FORMAT = 0x4C46_444A_0002_0052

@@ -22,7 +22,7 @@ from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
 from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import read_your_writes
 from litefs_django.forwarding.flow_runner import run_steps
-from litefs_django.ipc.shared_words import Futexes
+from litefs_django.ipc.futex import Futexes
 from litefs_django.litefs.transaction_files import file_name
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
