@@ -71,7 +71,7 @@ def is_shared_by_default(litefs: Mapping[str, Any]) -> bool:
 
 
 def _has_uploads_on_disk() -> bool:
-    """A storage's module may import models. conf.py reads the settings again when they are loaded."""
+    """A storage's module may import models. site_conf.py reads the settings again when they are loaded."""
     if apps.models_ready:
         return is_on_disk("default")
     return not _waits_for_models and is_on_disk("default", if_unknown=True)  # a needless copy loses no file

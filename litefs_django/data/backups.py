@@ -61,7 +61,7 @@ def take_over_backups(url: str, files: list[str], log: Callable[[str], None]) ->
 def _grant_and_wait(settings: LiteFSSettings, url: str, files: list[str], log: Callable[[str], None]) -> None:
     """Give the backup process a permit for each database, and wait until it has used them."""
     from litefs_django.backup.cluster_memory import place_of
-    from litefs_django.backup.records import read_mark
+    from litefs_django.backup.records import read_manifest
     from litefs_django.backup.store import BackupStore, database_url
 
     granted: dict[str, NodeRecord] = {}
@@ -69,7 +69,7 @@ def _grant_and_wait(settings: LiteFSSettings, url: str, files: list[str], log: C
         for file in reversed(files):  # the backup process begins the others after the first one
             store = BackupStore(database_url(url, file))
             record = NodeRecord(settings.data_path, file, store.url)
-            former = read_mark(store)
+            former = read_manifest(store)
             if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
                 log(f"{file}: this node already writes {store.url}.")
             else:

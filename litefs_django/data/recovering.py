@@ -31,7 +31,7 @@ from litefs_django.data.moments import format_moment
 from litefs_django.data.output import Output, command_errors
 from litefs_django.data.restoring import local_page_count, offering_moments
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.confirmed_reads import Evidence, describe_doubt
+from litefs_django.db.confirmed_reads import ReadConfirmation, describe_doubt
 from litefs_django.db.log import logger
 from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.ipc.supervised import is_supervised
@@ -93,7 +93,7 @@ class _Recovery:
             with _errors_of(file):
                 if _has_tables(database):
                     self._output.log(f"{file} has data, so it is not restored. Only a node with an empty DATA_PATH is.")
-                elif self._backups.claim(file):
+                elif self._backups.permit(file):
                     self._recover_configured(database)
                 else:
                     self._output.warn(
@@ -116,14 +116,14 @@ class _Recovery:
         if pending:
             self._output.log(f"The primary first restores the databases that are not in DATABASES ({len(pending)}).")
 
-        has_rows = self._backups.claim_configured(self._configured)
+        has_rows = self._backups.permit_configured(self._configured)
         if has_rows and files_backup is not None:  # a site without rows to restore keeps its files
-            # The permit of _FILES also means "restored". If it were claimed here, a start after an error would skip it.
-            absences = self._backups.claim_added([file for file in pending if file != _FILES])
+            # The permit of _FILES also means "restored". If it were granted here, a start after an error would skip it.
+            absences = self._backups.permit_added([file for file in pending if file != _FILES])
             with _errors_of(_FILES):
                 self._recover_files(files_backup)
         else:
-            absences = self._backups.claim_added(pending)
+            absences = self._backups.permit_added(pending)
         for file, absence in absences.items():
             with _errors_of(file):
                 self._recover_added(file, absence)
@@ -169,7 +169,7 @@ class _Recovery:
         """Return once the database has tables that no failover can lose."""
         self._log_if_waiting(database)
         while True:
-            confirmation = Evidence(database.database_file)  # it covers the reads that follow
+            confirmation = ReadConfirmation(database.database_file)  # it covers the reads that follow
             if _has_tables(database):
                 if not confirmation.find_doubt():
                     return
@@ -234,7 +234,7 @@ class _Recovery:
     def _wait_until_saved(self, database: DatabaseWrapper) -> None:
         """Return once the cluster has this node's transactions, or has replaced them."""
         logged = ""
-        while doubt := Evidence(database.database_file).find_doubt():
+        while doubt := ReadConfirmation(database.database_file).find_doubt():
             if doubt != logged:
                 logged = doubt
                 self._output.log(f"Waiting: {describe_doubt(database.alias, doubt)}")
@@ -264,7 +264,7 @@ class _Recovery:
 class _Backups:
     """The backups of all databases.
 
-    The `claim` methods check a backup, and grant this node a permit to continue it. Permits remain after an error.
+    The `permit` methods check a backup, and grant this node a permit to continue it. Permits remain after an error.
     """
 
     def __init__(self, settings: LiteFSSettings, url: str, moment: float | None) -> None:
@@ -278,14 +278,14 @@ class _Backups:
         from litefs_django.backup.discovery import why_absent
 
         catalog = Catalog(open_store(self._url, _FILES))
-        if catalog.mark is None or catalog.mark.cluster == (read_cluster_id(self._settings.data_path) or ""):
+        if catalog.manifest is None or catalog.manifest.cluster == (read_cluster_id(self._settings.data_path) or ""):
             return None
         if NodeRecord(self._settings.data_path, _FILES, catalog.store.url).permit() is not None:
             # `_Recovery._recover_files` has finished.
             return None
         return None if why_absent(catalog, self._moment, self._settings.backup_keep) else catalog
 
-    def claim_configured(self, files: Iterable[str]) -> bool:
+    def permit_configured(self, files: Iterable[str]) -> bool:
         """Let this node continue the backups of the databases in DATABASES. Return True if one has data to restore.
 
         Raise NotInBackup if one lacks the moment.
@@ -294,23 +294,23 @@ class _Backups:
 
         has_rows = False
         for file in files:
-            if self.claim(file):
+            if self.permit(file):
                 plan(self._open_and_grant(file), self._moment)
                 has_rows = True
         return has_rows
 
-    def claim_added(self, files: list[str]) -> dict[str, str]:
+    def permit_added(self, files: list[str]) -> dict[str, str]:
         """Let this node continue these backups. Map each file to the reason why it has nothing to restore, or ""."""
         from litefs_django.backup.discovery import why_absent
         from litefs_django.backup.store import in_parallel
 
-        def claim(file: str) -> str:
+        def permit(file: str) -> str:
             with _errors_of(file):
                 return why_absent(self._open_and_grant(file), self._moment, self._settings.backup_keep)
 
-        return dict(zip(files, in_parallel(claim, files), strict=True))
+        return dict(zip(files, in_parallel(permit, files), strict=True))
 
-    def claim(self, file: str) -> bool:
+    def permit(self, file: str) -> bool:
         """Let this node continue a database's backup. Return False if the newest state is wanted, and there is none."""
         from litefs_django.backup.plan import plan
 
@@ -338,8 +338,8 @@ class _Backups:
     def grant(self, file: str, catalog: Catalog) -> None:
         """Let this node's backup process take over from the lost cluster."""
         record = NodeRecord(self._settings.data_path, file, catalog.store.url)
-        if catalog.mark is not None or catalog.all_snapshots:
-            record.grant(Permit(catalog.mark.token if catalog.mark else "", is_forced=False))
+        if catalog.manifest is not None or catalog.all_snapshots:
+            record.grant(Permit(catalog.manifest.token if catalog.manifest else "", is_forced=False))
 
 
 @contextmanager

@@ -29,7 +29,7 @@ from litefs_django.db.used_ids.upload_names import marker, version_mark
 from litefs_django.directories import copying, database
 from litefs_django.directories.changes import NO_FILE
 from litefs_django.directories.store import Store
-from litefs_django.directories.tree import Entry, as_error
+from litefs_django.directories.tree import TreeEntry, as_error
 
 _SPARE_SPACE = 256 << 20  # bytes that LiteFS keeps for the site's transactions
 _TAKEN = "a different file has this name now. Rename or delete that one first"
@@ -135,7 +135,7 @@ def put_back(copy: Path, places: Sequence[Place]) -> Result:
     return result
 
 
-def _list(place: Place) -> list[tuple[str, Entry]]:
+def _list(place: Place) -> list[tuple[str, TreeEntry]]:
     """Return the path and the entry of a place, and of all below it."""
     store = Store(place.directory)
     entry = store.find(place.path)
@@ -147,7 +147,7 @@ def _list(place: Place) -> list[tuple[str, Entry]]:
     return [(place.path, entry), *store.query(lambda tree: list(tree.descendants(place.path)))]
 
 
-def _put_entry(copy: Path, store: Store, path: str, entry: Entry, result: Result) -> None:
+def _put_entry(copy: Path, store: Store, path: str, entry: TreeEntry, result: Result) -> None:
     """Copy one entry, and count it. Raise FileExistsError if another one has its name."""
     if entry.is_directory:
         copying.make_directories(store, path)

@@ -21,7 +21,7 @@ from litefs_django.conf import site_conf
 from litefs_django.conf.own_litefs import is_own_litefs
 from litefs_django.data.output import command_errors
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.confirmed_reads import Evidence, describe_doubt
+from litefs_django.db.confirmed_reads import ReadConfirmation, describe_doubt
 from litefs_django.ipc.supervised import is_supervised
 from litefs_django.migrating import progress
 from litefs_django.migrating.missing import SYNC_TIMEOUT, describe_missing
@@ -121,12 +121,12 @@ class Migrator:
         """Return why the changes of an earlier attempt may still be lost, or "". No new attempt may build on those."""
         if not self._may_be_lost:
             return ""
-        doubt = Evidence(database.database_file).find_doubt()
+        doubt = ReadConfirmation(database.database_file).find_doubt()
         return describe_doubt(database.alias, doubt) if doubt else ""
 
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
         """Make one attempt. Return why the cluster may still lack migrations, "" if it has saved all."""
-        confirmation = Evidence(database.database_file)  # it covers the reads that follow
+        confirmation = ReadConfirmation(database.database_file)  # it covers the reads that follow
         if reason := self._migrate_if_primary(database):
             return reason
         if not self._needs_confirmation():

@@ -78,16 +78,18 @@ class Command(LiteFSCommand):
         if not ranges:
             self.stdout.write(f"{file}: no backup in {store.url}")
             return "Not all databases have a backup."
-        mark = catalog.mark
-        proved = f"last tested {format_moment(mark.proved_at)}" if mark and mark.proved_at else "not tested yet"
+        manifest = catalog.manifest
+        proved = (
+            f"last tested {format_moment(manifest.proved_at)}" if manifest and manifest.proved_at else "not tested yet"
+        )
         first = min(span.first for span in ranges)
         last = max(span.last for span in ranges)
         size = sum(span.size for span in ranges)
         self.stdout.write(f"{file}: {_format_span(first, last)}; {format_size(size)}; {proved}")
         self._show_histories(ranges, current=catalog.histories[-1].name)
-        if mark is not None and mark.end is not None and mark.end.checksum == EMPTY:
+        if manifest is not None and manifest.end is not None and manifest.end.checksum == EMPTY:
             self.stdout.write("  the database was deleted; earlier moments can be restored with --at")
-        if mark is not None and status_file.is_recent_upload(mark.unfinished_at):
+        if manifest is not None and status_file.is_recent_upload(manifest.unfinished_at):
             self.stdout.write(f"  {status_file.UNFINISHED_UPLOAD}.")
         damage = [error for error in catalog.unusable.values() if not isinstance(error, LateFile)]
         for error in damage:

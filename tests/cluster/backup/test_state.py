@@ -13,8 +13,8 @@ from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.health import problems, wait_until_healthy
 from tests.support.node import DATABASE, Node
 
-RENDER = "from litefs_django import conf; from litefs_django.monitoring.node_metrics import render"
-METRICS = ("shell", "-c", f"{RENDER}; print(render(conf.get_settings()).decode())")
+RENDER = "from litefs_django.conf import site_conf; from litefs_django.monitoring.node_metrics import render"
+METRICS = ("shell", "-c", f"{RENDER}; print(render(site_conf.get_settings()).decode())")
 
 
 pytestmark = pytest.mark.slow

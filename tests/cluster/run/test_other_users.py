@@ -38,9 +38,9 @@ from litefs_django.db.backends.sqlite3 import database_file
 Tag.objects.create(name="by root"); connection.close()  # imports modules that the user nobody cannot read
 database_file._node_file.cache_clear()
 database_file._located.clear()
-from litefs_django import conf
+from litefs_django.conf import site_conf
 from litefs_django.ipc import overload
-run_path = conf.get_settings().run_path
+run_path = site_conf.get_settings().run_path
 {BECOME_NOBODY}
 overload.record(run_path, 7, {{}}, {{}}); print("refused:", overload.read(run_path).refused, flush=True)
 try:

@@ -16,7 +16,8 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.db import connections
 
-from litefs_django import jobs, node
+from litefs_django import node
+from litefs_django.jobs import threads
 
 is_primary = False
 waiting = set()
@@ -55,8 +56,8 @@ class Site(AppConfig):
         start("job", query_twice)
 
 node.is_primary = check_role
-jobs._INTERVAL = 0.001
-jobs._LONGEST_BLOCKAGE = 0.05
+threads._INTERVAL = 0.001
+threads._LONGEST_BLOCKAGE = 0.05
 settings.configure(
     INSTALLED_APPS=["__main__.Site", "litefs_django"],
     DATABASES={

@@ -184,7 +184,7 @@ def test_histories(node: Node, tmp_path: Path, clock: Clock) -> None:
         restore(tmp_path, "--history", "7")
 
 
-def test_an_added_database_without_its_mark(node: Node, tmp_path: Path) -> None:
+def test_an_added_database_without_its_manifest(node: Node, tmp_path: Path) -> None:
     node.write(1)
     node.stop()
     assert find_added(f"file://{tmp_path}/store", ["of another site"]) == []

@@ -42,7 +42,7 @@ def test_a_node_that_stays_cut_off(monkeypatch: pytest.MonkeyPatch, timeout: flo
     monkeypatch.setattr(migrator, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
     monkeypatch.setattr(migrator, "connections", {"default": SimpleNamespace(alias="default", database_file=None)})
     monkeypatch.setattr(migrator, "_failures", lambda alias: set())
-    monkeypatch.setattr(migrator, "Evidence", lambda file: SimpleNamespace(find_doubt=lambda: "no primary"))
+    monkeypatch.setattr(migrator, "ReadConfirmation", lambda file: SimpleNamespace(find_doubt=lambda: "no primary"))
     monkeypatch.setattr(migrator.Migrator, "_migrate_if_primary", lambda self, database: "")
     with pytest.raises(CommandError, match="may be lost: no primary"):
         migrator.Migrator(lambda line: None, {})._migrate_or_wait(

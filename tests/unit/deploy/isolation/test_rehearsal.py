@@ -30,7 +30,7 @@ settings.LITEFS_DEPLOY = {"DOMAINS": ["site.test"]}
 settings.MIDDLEWARE = []
 settings.DATABASES["default"]["NAME"] = ":memory:"
 os.environ.update(SECRET_KEY="k", LITEFS_SECRET="s" * 50, NODE="web1", LITEFS_STATIC_ROOT="static")
-copies.names = rehearsal.conf.databases = lambda: {"default": "db.sqlite3"}
+copies.names = rehearsal.site_conf.databases = lambda: {"default": "db.sqlite3"}
 copies.export = lambda path, **_: path.mkdir()
 vars(rehearsal).update(_DIRECTORY=pathlib.Path("../copy").resolve(), _request_time=int)
 try:

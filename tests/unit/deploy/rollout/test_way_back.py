@@ -119,7 +119,7 @@ def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     assert "perhaps some or all of operation 2" in error
     assert "Finish the rollback" in shop.migrate_and_fail()
     fakes = "tasks.run_checks = lambda **_: []; tasks.is_litefs_mounted = lambda _: True"
-    fakes += "\nfrom unittest.mock import Mock; tasks.conf.read = tasks.mount_shared = Mock()"
+    fakes += "\nfrom unittest.mock import Mock; tasks.site_conf.read = tasks.mount_shared = Mock()"
     trial = shop.run(f"{fakes}\ntasks.trial('', '', '')")
     assert "DeployError: Migration shop.0002 is partly unapplied" in trial.stderr
     shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) COUNT", error)[0], "1")
