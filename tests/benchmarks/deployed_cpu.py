@@ -8,10 +8,10 @@ from pathlib import Path
 
 from tests.system.deploy.machines import Machines
 
-# A part of each kind's command line. The first match counts.
+# A part of each kind's command line. The first match counts. The last release has other packages.
 _COMMANDS = {
-    "lease": "cluster.election",
-    "supervisor": "litefs_django.supervisor",
+    "lease": ".election",
+    "supervisor": ".supervisor",
     "launcher": "on_machine.server",
     "worker": "gunicorn",
     "Caddy": "caddy run",

@@ -25,6 +25,9 @@ _MODULES = {
     "litefs_django.cluster.election": "lease",
     "litefs_django.backup": "backup",
     "litefs_django.directories": "directories",
+    # The last release, with which the benchmarks compare.
+    "litefs_django._litefs.election": "lease",
+    "litefs_django._litefs.backup": "backup",
 }
 
 

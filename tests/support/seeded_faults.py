@@ -65,7 +65,12 @@ FAULTS = [
         "groups",
     ),
     Fault("a group does not wait for the standby", "statement.outcome.wait_for_standby()", "pass", "groups"),
-    Fault("a group mixes files", "(database_file.path, *options.items(), *pragmas)", "pragmas[-1]", "random_groups"),
+    Fault(
+        "a group mixes files",
+        "(os.getpid(), database_file.alias, database_file.path, *options.items(), *pragmas)",
+        "pragmas[-1]",
+        "random_groups",
+    ),
     Fault("a group's changes are not counted", "self.offset += total_changes", "pass", "random_groups"),
     Fault("a replica opens its database for writing", '"rw" if is_primary else "ro"', '"rw"', "backend/replica"),
     Fault(
@@ -119,7 +124,7 @@ FAULTS = [
     ),
     Fault(
         "a node with old data may become the primary",
-        "if record.allows(name, self.positions, self._received):",
+        "if record.allows(name, self.positions, received):",
         "if True:",
         "candidacy lease in_sync",
     ),
@@ -138,8 +143,8 @@ FAULTS = [
     Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
     Fault(
         "a standby confirms what is not on its disk",
-        "if is_kept and stream is self._stream:",
-        "if stream is self._stream:",
+        "if is_kept and stream is self.stream:",
+        "if stream is self.stream:",
         "receipts",
     ),
     Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),
@@ -151,7 +156,7 @@ FAULTS = [
     ),
     Fault(
         "the data changes while other machines are not pinned",
-        "cluster.each(pin, others, may_die=True)",
+        "cluster.each(lambda machine: _pin(machine, primary, links), others, may_die=True)",
         "pass",
         "model/interruptions",
     ),
@@ -169,15 +174,15 @@ FAULTS = [
     ),
     Fault(
         "the last DNS record is removed",
-        "and not serving.isdisjoint((record.type, _main_type(verdicts)))",
+        " if record.type in serving or _main_type(verdicts) in serving",
         "",
         "records/plan",
     ),
     Fault(
         "an action ignores --dry-run",
-        "if is_given(name) and action not in actions and",
-        "if False and",
-        "deploy/arguments",
+        "if is_given and option not in",
+        "if False and option not in",
+        "commands/arguments",
     ),
 ]
 

@@ -1,7 +1,4 @@
-"""Applies each hint of a deploy that prints code, and compares the site before and after.
-
-tests/unit/repository/test_hints_with_code.py fails if a hint has no test.
-"""
+"""Applies each hint of a deploy that prints code, and compares the site before and after."""
 
 from __future__ import annotations
 
