@@ -38,7 +38,7 @@ class Memory:
         return max((last for owner, last in owners if owner == token), default=None)
 
 
-class Permit(NamedTuple):
+class TakeoverPermit(NamedTuple):
     """Lets this node take over from the owner with this token; only with `is_forced` while that one is running."""
 
     token: str
@@ -89,11 +89,11 @@ class NodeRecord:
             with suppress(OSError):  # a full disk must not stop the backup
                 _write(self._memory, json.dumps({"url": self._url, **asdict(memory)}))
 
-    def permit(self) -> Permit | None:
+    def permit(self) -> TakeoverPermit | None:
         values = self._read(self._permit)
-        return Permit(values["token"], values["is_forced"]) if values else None
+        return TakeoverPermit(values["token"], values["is_forced"]) if values else None
 
-    def grant(self, permit: Permit) -> None:
+    def grant(self, permit: TakeoverPermit) -> None:
         _write(self._permit, json.dumps({"url": self._url, **permit._asdict()}))
 
     def revoke(self) -> None:

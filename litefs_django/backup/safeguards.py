@@ -17,7 +17,7 @@ from typing import NoReturn
 from litefs_django.backup.cluster_memory import ClusterMemory
 from litefs_django.backup.comparison import Comparison, LocalData
 from litefs_django.backup.errors import IS_MOUNTED, BackupError, Refused, Waiting
-from litefs_django.backup.node_record import Memory, NodeRecord, Permit
+from litefs_django.backup.node_record import Memory, NodeRecord, TakeoverPermit
 from litefs_django.backup.records import (
     HEARTBEAT,
     SILENCE,
@@ -58,7 +58,7 @@ class Safeguards:
         # By the owner's token. The next request overwrites the answer in the storage.
         self._approvals: dict[str, int] = {}
         self._watch: _SilenceWatch | None = None
-        self._seen_permit: Permit | None = None  # the one that the current check has read
+        self._seen_permit: TakeoverPermit | None = None  # the one that the current check has read
 
     def end_watch(self) -> None:
         """Stop counting the owner's silence. The next check begins a new watch."""
@@ -111,7 +111,7 @@ class Safeguards:
         if not self._watch_for_end(manifest, is_restored=permit is not None):
             raise Waiting(f"waiting up to {SILENCE:g} s to see if {manifest.node} still writes {url}")
 
-    def _find_permit(self, manifest: BackupManifest | None, newest: Header) -> Permit | None:
+    def _find_permit(self, manifest: BackupManifest | None, newest: Header) -> TakeoverPermit | None:
         """Return the permit to replace this owner. One that names an earlier owner has expired."""
         permit = self._seen_permit = self._record.permit()
         if permit is None or permit.token != (manifest.token if manifest else ""):

@@ -1,11 +1,12 @@
-"""litefs_run refuses a node that would look healthy, but lose or ignore data. These checks find such nodes.
+"""The checks of litefs_run. It refuses a node that would look healthy, but lose or ignore data.
 
-They apply to nodes that are set up by hand. A deploy has its own checks, and gives all machines the same settings.
+Most refusals apply to nodes that are set up by hand. A deploy has its own checks, and gives all machines the same
+settings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -13,24 +14,66 @@ from urllib.parse import parse_qs, urlsplit
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import ERROR, CheckMessage, Error
+from django.core.checks import ERROR, CheckMessage, Error, run_checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError
 from django.utils.crypto import salted_hmac
 
-from litefs_django.checks.caches_sessions_uploads import session_warnings
+from litefs_django.checks.base import TAG
+from litefs_django.checks.caches_sessions_uploads import check_uploads, session_warnings
 from litefs_django.checks.configuration import engine_warning, other_sqlite_files
-from litefs_django.checks.forwarding import check_missing_middleware
+from litefs_django.checks.forwarding import check_encryption, check_missing_middleware
+from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.checks.other_packages import maintenance_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.cluster.peers.peers import ask_all_nodes, peers_from_settings
 from litefs_django.conf import site_conf
 from litefs_django.conf.directories import is_on_network
 from litefs_django.conf.settings import LiteFSSettings
+from litefs_django.ipc import supervised
 from litefs_django.litefs.transaction_files import ltx_files
 
 _EMPTY_SIZE = 4096  # bytes of a SQLite file without tables
 _TIMEOUT = 2.0  # seconds for the other nodes to answer
 _CHECK_BACKUP = 'If the backup should have this database, check LITEFS["BACKUP"] and its storage. Otherwise: '
+
+
+def check_role(configured: LiteFSSettings, command: list[str], *, is_witness: bool) -> None:
+    """Raise CommandError if the options contradict this node's place in the settings."""
+    if configured.cluster.primary_url is not None:
+        raise CommandError(
+            'LITEFS["PRIMARY_URL"] is only for a LiteFS that you start yourself. Replace it with LITEFS["NODES"]. '
+            "Otherwise, each machine would become a separate primary."
+        )
+    this = configured.cluster.this_node
+    where = f'LITEFS["NODES"]["{this.name}"]'
+    if is_witness != this.is_witness:
+        raise CommandError(
+            f'{where}: this node is a witness ("WITNESS": True). Start it with: litefs_run --witness'
+            if this.is_witness
+            else f'{where}: this node is not a witness. Start it without --witness, or set "WITNESS": True.'
+        )
+    if is_witness and command:
+        raise CommandError("--witness runs no command.")
+
+
+def run_system_checks(configured: LiteFSSettings, warn: Callable[[str], None], *, restores: bool) -> None:
+    """Run this app's system checks, and raise CommandError for an error. Those of other apps may need a database."""
+    with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
+        found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor(), *check_encryption()]
+        refused = list(refusals(configured, restores=restores))
+    # `prepare` reports E009, together with all else that this machine lacks.
+    found = [message for message in found if message.id != "litefs_django.E009"]
+    texts = [message.msg for message in refused]
+    found = [message for message in found if message.msg not in texts] + refused
+    found = [message for message in found if not message.is_silenced()]
+    for message in found:
+        if not message.is_serious():
+            warn(f"WARNING: {message.msg} {message.hint}")
+    # Django prints "?" for a message that has no object.
+    errors = [str(message).removeprefix("?: ") for message in found if message.is_serious()]
+    if errors:
+        raise CommandError("\n".join(["The system checks have failed:", *errors]))
 
 
 def refusals(configured: LiteFSSettings, *, restores: bool) -> Iterator[CheckMessage]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from django.core.management.base import CommandError
 
 from litefs_django.backup import status_file
-from litefs_django.backup.node_record import NodeRecord, Permit
+from litefs_django.backup.node_record import NodeRecord, TakeoverPermit
 from litefs_django.backup.opening import open_store
 from litefs_django.conf import site_conf
 from litefs_django.conf.required import require_supervised_settings
@@ -74,7 +74,7 @@ def _grant_and_wait(settings: LiteFSSettings, url: str, files: list[str], log: C
                 log(f"{file}: this node already writes {store.url}.")
             else:
                 granted[file] = record
-                record.grant(Permit(former.token if former else "", is_forced=True))
+                record.grant(TakeoverPermit(former.token if former else "", is_forced=True))
         for file, record in reversed(granted.items()):
             where = database_url(url, file)
             if not _wait_until_used(record):

@@ -22,7 +22,7 @@ from django.core.management.base import CommandError
 from django.db import OperationalError, connections
 
 from litefs_django.backup.errors import BackupError, NotInBackup
-from litefs_django.backup.node_record import NodeRecord, Permit
+from litefs_django.backup.node_record import NodeRecord, TakeoverPermit
 from litefs_django.backup.opening import open_store
 from litefs_django.conf.directories import read_cluster_id
 from litefs_django.conf.settings import DIRECTORIES_DATABASE, LiteFSSettings
@@ -339,7 +339,7 @@ class _Backups:
         """Let this node's backup process take over from the lost cluster."""
         record = NodeRecord(self._settings.data_path, file, catalog.store.url)
         if catalog.manifest is not None or catalog.all_snapshots:
-            record.grant(Permit(catalog.manifest.token if catalog.manifest else "", is_forced=False))
+            record.grant(TakeoverPermit(catalog.manifest.token if catalog.manifest else "", is_forced=False))
 
 
 @contextmanager

@@ -67,7 +67,7 @@ def node_findings() -> Iterator[Finding]:
         if summary:
             yield Finding("ok", subject, summary)
     if sys.platform == "linux":
-        from litefs_django.checks.running.checkup import check_up
+        from litefs_django.diagnosis.checkup import check_up
         from litefs_django.migrating.missing import check_migrations
 
         findings = list(check_up(site_conf.read()))

@@ -50,7 +50,7 @@ class LeaderPlacement:
         voters = {name for name, hello in member.peers.items() if hello.is_voting}
         if is_optional:
             voters.discard(member.raft_leader or "")
-        if not member.member_list.has_majority([member.name, *voters]) or not self._lead_throttle.take_permit():
+        if not member.member_list.has_majority([member.name, *voters]) or not self._lead_throttle.try_attempt():
             return False
         self._should_lead = True
         member.step_soon()
@@ -58,7 +58,7 @@ class LeaderPlacement:
 
     def step(self) -> None:
         self._adapt_to_distances()
-        if self.is_leaving and self._raft.is_leader and self._leave_throttle.take_permit():
+        if self.is_leaving and self._raft.is_leader and self._leave_throttle.try_attempt():
             self._raft.hand_over(self.next_leader)
         if self._should_lead:
             self._should_lead = False

@@ -380,7 +380,7 @@ class LocalMember:
     def _restore_cluster_id(self) -> None:
         """Put the stored id back into a state that has lost it."""
         stored_id = self._file.record.cluster_id
-        if stored_id and not self.state.cluster_id and self._cluster_id_throttle.take_permit():
+        if stored_id and not self.state.cluster_id and self._cluster_id_throttle.try_attempt():
             self.propose(SetClusterId(cluster_id=stored_id))
 
     # Hellos. The transport calls these methods within or between steps (MemberCallbacks).

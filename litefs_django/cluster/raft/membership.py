@@ -160,7 +160,7 @@ class Membership:
         if current.term < self._raft.term:
             # With this leader's term, the list wins over those that former leaders may have left on other nodes.
             self._store_list(replace(current, term=self._raft.term))
-        elif wanted is not None and self._change_throttle.take_permit():
+        elif wanted is not None and self._change_throttle.try_attempt():
             self._member.propose(Barrier(), partial(self._finish_change, wanted))
 
     def _finish_change(self, wanted: MemberList, barrier: CommandResult | None) -> None:
@@ -233,7 +233,7 @@ class Membership:
 
     def catch_up_if_needed(self) -> None:
         """Propose a Barrier if this node has started without its Raft file (DESIGN.md, "Starting")."""
-        if self._permission.needs_catch_up and self._catch_up_throttle.take_permit():
+        if self._permission.needs_catch_up and self._catch_up_throttle.try_attempt():
             self._member.propose(Barrier(), self._on_caught_up)
 
     def _on_caught_up(self, barrier: CommandResult | None) -> None:

@@ -91,7 +91,7 @@ class Throttle:
         self._interval = interval
         self._next_attempt = 0.0
 
-    def take_permit(self) -> bool:
+    def try_attempt(self) -> bool:
         """Count an attempt, and return True. Return False instead if the last one was too recent."""
         now = monotonic()
         if now < self._next_attempt:

@@ -5,19 +5,15 @@ from __future__ import annotations
 import json
 import os
 from argparse import SUPPRESS
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import as_completed
 from contextlib import suppress
-from functools import partial
 
-from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django.alerts import channels, times
+from litefs_django.alerts import channels
 from litefs_django.alerts.channels import SendResult
-from litefs_django.alerts.heartbeat import request_heartbeat, timeout_error
-from litefs_django.alerts.message import one_line
+from litefs_django.alerts.heartbeat import request_heartbeat
+from litefs_django.alerts.sending import make_sender, send_all
 from litefs_django.alerts.watch_config import MESSAGES
 from litefs_django.cluster.peers.control import ask
 from litefs_django.conf.required import require_supervised_settings
@@ -25,9 +21,6 @@ from litefs_django.conf.settings import AlertsConfig
 from litefs_django.health.supervisor_status import HEARTBEAT_CHANNEL
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.system.errors import SupervisorError
-from litefs_django.system.threads import run_in_thread
-
-_Sender = Callable[[], SendResult]
 
 
 class Command(LiteFSCommand):
@@ -49,7 +42,7 @@ class Command(LiteFSCommand):
             messages = json.loads(os.environ[MESSAGES])
         failed = []
         with channels.without_logging():
-            senders = {channel: _make_sender(alerts, channel, *message) for channel, message in messages.items()}
+            senders = {channel: make_sender(alerts, channel, *message) for channel, message in messages.items()}
             url = alerts.heartbeat_url
             if test and url:
                 senders[HEARTBEAT_CHANNEL] = lambda: SendResult(request_heartbeat(url, refuses_pages=True))
@@ -57,7 +50,7 @@ class Command(LiteFSCommand):
                 raise CommandError(
                     'Nobody gets alerts. Set "MAIL_ADMINS", "URLS" or "HEARTBEAT_URL" in LITEFS["ALERTS"].'
                 )
-            for channel, result in _send_all(senders):
+            for channel, result in send_all(senders):
                 error = result.error
                 with suppress(SupervisorError):  # a test needs no supervisor, and a supervisor also reads the exit code
                     ask(configured.run_path, "alert_result", timeout=5, channel=channel, error=error, is_test=test)
@@ -82,28 +75,3 @@ def _advice(channel: str, result: SendResult) -> str:
     if result.error and not result.is_smtp_rejection:
         lines.append(f"If the mail server is unreachable, check its port. {channels.BLOCKED_PORTS}")
     return "\n".join(lines)
-
-
-def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) -> _Sender:
-    """Return a function that sends the message to one channel."""
-    if channel not in alerts.channels:
-        return lambda: SendResult("it is no longer in the settings, so restart litefs_run")
-    subject = f"{alerts.site or one_line(channels.default_site_name())}: {subject}"
-    command = "litefs_deploy status" if hasattr(settings, "LITEFS_DEPLOY") else "litefs_status"
-    body = f"For the current state, run: python manage.py {command}\n{body}"
-    if url := alerts.channels[channel]:
-        return partial(channels.send_to_service, channels.load_service(url), subject, body)
-    return partial(channels.send_mail, subject, body)
-
-
-def _send_all(senders: Mapping[str, _Sender]) -> Iterator[tuple[str, SendResult]]:
-    """Call all senders at once. Yield each channel with its result as soon as it is known."""
-    waiting = {run_in_thread(send): channel for channel, send in senders.items()}
-    with suppress(TimeoutError):
-        for done in as_completed(list(waiting), times.TIMEOUT):
-            exception = done.exception()
-            # The text of an exception may contain a URL, which is secret.
-            result = SendResult(type(exception).__name__) if exception else done.result()
-            yield waiting.pop(done), result._replace(error=one_line(result.error))
-    for channel in waiting.values():
-        yield channel, SendResult(timeout_error())

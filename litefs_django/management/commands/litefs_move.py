@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.core.management.base import BaseCommand, CommandParser
 from django.db import connection
 
-from litefs_django.data.moving.transfer import Transfer
+from litefs_django.data.converting.transfer import Transfer
 
 
 class Command(BaseCommand):

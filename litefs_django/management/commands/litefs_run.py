@@ -9,20 +9,14 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
-from django.core.checks import run_checks
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django.checks import TAG
-from litefs_django.checks.caches_sessions_uploads import check_uploads
 from litefs_django.checks.configuration import refuse_disabled_node
-from litefs_django.checks.forwarding import check_encryption
-from litefs_django.checks.machine import check_apparmor, check_volume
-from litefs_django.checks.starting import refusals, secret_key_hashes
+from litefs_django.checks.starting import check_role, run_system_checks, secret_key_hashes
 from litefs_django.conf import site_conf
 from litefs_django.conf.required import disabled_message
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.data.moments import parse_moment
-from litefs_django.ipc import supervised
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.windows import refuse_litefs_on_windows
 from litefs_django.system.errors import SettingsError
@@ -114,8 +108,8 @@ class Command(LiteFSCommand):
 
         try:
             settings = site_conf.read()
-            self._check_role(settings, command, is_witness=witness)
-            self._run_checks(settings, restores=restore is not None)
+            check_role(settings, command, is_witness=witness)
+            run_system_checks(settings, self._report, restores=restore is not None)
             alert = _manage(options, "litefs_alerts", "--deliver")
             if witness:
                 description = prepare_witness(settings, alert=alert, is_bootstrap=bootstrap, report=self._report)
@@ -141,42 +135,6 @@ class Command(LiteFSCommand):
 
     def _report(self, text: str) -> None:
         self.stderr.write(text, style_func=str)
-
-    def _run_checks(self, settings: LiteFSSettings, *, restores: bool) -> None:
-        """Run this app's system checks. Those of other apps may need a database."""
-        with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
-            found = [*run_checks(tags=[TAG]), *check_volume(), *check_uploads(), *check_apparmor(), *check_encryption()]
-            refused = list(refusals(settings, restores=restores))
-        # `prepare` reports E009, together with all else that this machine lacks.
-        found = [message for message in found if message.id != "litefs_django.E009"]
-        texts = [message.msg for message in refused]
-        found = [message for message in found if message.msg not in texts] + refused
-        found = [message for message in found if not message.is_silenced()]
-        for message in found:
-            if not message.is_serious():
-                self._report(f"WARNING: {message.msg} {message.hint}")
-        # Django prints "?" for a message that has no object.
-        errors = [str(message).removeprefix("?: ") for message in found if message.is_serious()]
-        if errors:
-            raise CommandError("\n".join(["The system checks have failed:", *errors]))
-
-    def _check_role(self, settings: LiteFSSettings, command: list[str], *, is_witness: bool) -> None:
-        """Raise CommandError if the options contradict this node's place in the settings."""
-        if settings.cluster.primary_url is not None:
-            raise CommandError(
-                'LITEFS["PRIMARY_URL"] is only for a LiteFS that you start yourself. Replace it with LITEFS["NODES"]. '
-                "Otherwise, each machine would become a separate primary."
-            )
-        this = settings.cluster.this_node
-        where = f'LITEFS["NODES"]["{this.name}"]'
-        if is_witness != this.is_witness:
-            raise CommandError(
-                f'{where}: this node is a witness ("WITNESS": True). Start it with: litefs_run --witness'
-                if this.is_witness
-                else f'{where}: this node is not a witness. Start it without --witness, or set "WITNESS": True.'
-            )
-        if is_witness and command:
-            raise CommandError("--witness runs no command.")
 
     def _run_without_litefs(self, command: list[str], migration: tuple[str, ...]) -> NoReturn:
         """Replace this process by the command."""

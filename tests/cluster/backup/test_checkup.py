@@ -14,8 +14,8 @@ import pytest
 
 from litefs_django.backup.records import BackupManifest, write_manifest
 from litefs_django.backup.store import BackupStore
-from litefs_django.checks.running import backup_checkup
 from litefs_django.cluster.peers.certificates import issue
+from litefs_django.diagnosis import backup_checkup
 from tests.support.backups import backup_finding
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import SECRET, unresponsive_url

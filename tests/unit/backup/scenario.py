@@ -10,8 +10,8 @@ from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.maintenance import delete_expired
 from litefs_django.backup.overview import overview, verify
 from litefs_django.backup.store import BackupStore
-from litefs_django.checks.running.backup_checkup import check_backup
 from litefs_django.conf.parse import parse_settings
+from litefs_django.diagnosis.backup_checkup import check_backup
 from litefs_django.health.status.results import Finding
 from tests.unit.backup.simulation import Node
 from tests.unit.backup.transactions import Transactions, restored

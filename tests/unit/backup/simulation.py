@@ -14,7 +14,7 @@ from litefs_django.backup.cluster_memory import ClusterMemory
 from litefs_django.backup.database_backup import DatabaseBackup
 from litefs_django.backup.errors import BackupError, Conflict, MissingFile
 from litefs_django.backup.maintenance import Maintenance
-from litefs_django.backup.node_record import NodeRecord, Permit
+from litefs_django.backup.node_record import NodeRecord, TakeoverPermit
 from litefs_django.backup.records import read_manifest
 from litefs_django.backup.storage import ListedFile
 from litefs_django.backup.store import BackupStore
@@ -152,7 +152,7 @@ class Node:
     def take_over(self) -> None:
         """Do what litefs_backups --take-over does."""
         manifest = read_manifest(self.store)
-        self.record.grant(Permit(manifest.token if manifest else "", is_forced=True))
+        self.record.grant(TakeoverPermit(manifest.token if manifest else "", is_forced=True))
         self.tick()
 
     def tick(self, *, maintains: bool = True) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.errors import NotInBackup, Refused, Waiting
-from litefs_django.backup.node_record import Permit
+from litefs_django.backup.node_record import TakeoverPermit
 from litefs_django.backup.overview import overview
 from tests.unit.backup.conftest import Restore
 from tests.unit.backup.simulation import Clock, MemoryStorage, Node, refuse
@@ -205,7 +205,7 @@ def test_restored_cluster(node: Node, restore: Restore, is_running: bool) -> Non
     states = node.write(2)
     new = Node(node.directory.with_name("new"), node.store)
     new.cluster.cluster = "other"
-    new.record.grant(Permit(node.cluster.token, is_forced=False))
+    new.record.grant(TakeoverPermit(node.cluster.token, is_forced=False))
     new.disk.commit({1: bytes(512)})
     new.wait(1)
     assert isinstance(new.error, Waiting)
@@ -223,7 +223,7 @@ def test_a_refusal_keeps_a_permit_that_it_has_not_seen(node: Node, monkeypatch: 
     node.write(2)
     new = Node(node.directory.with_name("new"), node.store)
     new.cluster.cluster = "other"
-    permit = Permit(node.cluster.token, is_forced=False)
+    permit = TakeoverPermit(node.cluster.token, is_forced=False)
     remember = new.record.remember
 
     def grant_and_remember(**changes: object) -> None:

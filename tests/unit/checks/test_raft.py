@@ -14,11 +14,11 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from litefs_django.checks import caches_sessions_uploads, configuration, machine
-from litefs_django.checks.running.checkup import check_health
-from litefs_django.checks.running.local_checkup import LocalState, check_relay_port, check_supervisor
 from litefs_django.cluster.peers.control import ControlServer
 from litefs_django.conf import site_conf
 from litefs_django.conf.parse import parse_settings
+from litefs_django.diagnosis.checkup import check_health
+from litefs_django.diagnosis.local_checkup import LocalState, check_relay_port, check_supervisor
 from litefs_django.health.facts import gather_facts
 from litefs_django.system import extras
 from tests.support.machine import ROOT, SECRET, free_ports

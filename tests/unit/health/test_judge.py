@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from litefs_django.checks.running.checkup import check_health
-from litefs_django.checks.running.local_checkup import LocalState
 from litefs_django.cluster.raft.lease_status import LeaseStatus
 from litefs_django.cluster.replication.unreplicated import UnreplicatedTransactions
 from litefs_django.conf.parse import parse_settings
+from litefs_django.diagnosis.checkup import check_health
+from litefs_django.diagnosis.local_checkup import LocalState
 from litefs_django.health import supervisor_status
 from litefs_django.health.facts import Facts, gather_facts
 from litefs_django.health.judge import find_problems

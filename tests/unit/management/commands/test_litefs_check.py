@@ -14,7 +14,7 @@ from django.core.management import call_command
 from django.test import override_settings
 from pytest_django import Settings
 
-from litefs_django.checks.running import checkup
+from litefs_django.diagnosis import checkup
 from tests.support.machine import free_ports
 from tests.unit.configuring import OURS, Configure
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.checks.running import checkup, local_checkup
-from litefs_django.checks.running.local_checkup import LocalState, check_mount, mount_state
 from litefs_django.conf.parse import parse_settings
+from litefs_django.diagnosis import checkup, local_checkup
+from litefs_django.diagnosis.local_checkup import LocalState, check_mount, mount_state
 from litefs_django.health.disk import formatted_size
 from litefs_django.health.facts import Facts
 from litefs_django.litefs.mount import LiteFSMount

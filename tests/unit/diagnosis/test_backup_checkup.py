@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from litefs_django.backup.store import BackupStore, database_url
-from litefs_django.checks.running import backup_checkup
 from litefs_django.conf.parse import parse_settings
+from litefs_django.diagnosis import backup_checkup
 from tests.unit.backup.scenario import check
 from tests.unit.backup.simulation import Node
 

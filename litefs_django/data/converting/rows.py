@@ -16,7 +16,7 @@ from django.db import connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.duration import duration_microseconds
 
-from litefs_django.data.moving.tables import BATCH, ChangedValueError, Table
+from litefs_django.data.converting.tables import BATCH, ChangedValueError, Table
 
 Row = dict[str, Any]  # by the names of the columns in SQLite
 

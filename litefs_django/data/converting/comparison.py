@@ -15,7 +15,7 @@ from django.db import DataError, Error, connection, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import GeneratedField, QuerySet
 
-from litefs_django.data.moving.tables import BATCH, CHANGE, ChangedValueError, Table
+from litefs_django.data.converting.tables import BATCH, CHANGE, ChangedValueError, Table
 
 
 def compare(old: BaseDatabaseWrapper, table: Table) -> int:

@@ -11,10 +11,10 @@ from django.db import DEFAULT_DB_ALIAS, DataError, Error, connection, connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 
-from litefs_django.data.moving.comparison import compare, compare_values
-from litefs_django.data.moving.draft import draft_database
-from litefs_django.data.moving.rows import copy_rows, copy_sequence, protect_from_triggers
-from litefs_django.data.moving.tables import ChangedValueError, Table, describe_left_out, find_tables
+from litefs_django.data.converting.comparison import compare, compare_values
+from litefs_django.data.converting.draft import draft_database
+from litefs_django.data.converting.rows import copy_rows, copy_sequence, protect_from_triggers
+from litefs_django.data.converting.tables import ChangedValueError, Table, describe_left_out, find_tables
 
 
 class Moved(NamedTuple):

@@ -13,7 +13,7 @@ import pytest
 from django.core.management import CommandError
 from django.db.utils import ConnectionHandler
 
-from litefs_django.data.moving import draft
+from litefs_django.data.converting import draft
 
 
 @pytest.fixture

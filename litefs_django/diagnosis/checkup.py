@@ -12,14 +12,6 @@ from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
 
-from litefs_django.checks.running.local_checkup import (
-    LocalState,
-    check_changed_settings,
-    check_mount,
-    check_relay_port,
-    check_supervisor,
-    mount_state,
-)
 from litefs_django.cluster.peers.applications import health_check, https_identity
 from litefs_django.cluster.peers.control import supervisor_pid
 from litefs_django.cluster.peers.peers import NodeReport
@@ -27,6 +19,14 @@ from litefs_django.conf.directories import read_cluster_id
 from litefs_django.conf.own_litefs import ONLY_THIS_NODE, is_own_litefs
 from litefs_django.conf.settings import LiteFSSettings, endpoint
 from litefs_django.conf.validators import redacted
+from litefs_django.diagnosis.local_checkup import (
+    LocalState,
+    check_changed_settings,
+    check_mount,
+    check_relay_port,
+    check_supervisor,
+    mount_state,
+)
 from litefs_django.health.disk import formatted_size
 from litefs_django.health.facts import Facts, gather_facts
 from litefs_django.health.judge import find_problems
@@ -72,7 +72,7 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     yield from _check_urls(settings, [name for name in facts.answering if name != cluster.this_name])
     if settings.backup is not None and not cluster.this_node.is_witness:
         # This needs packages that only sites with a backup have.
-        from litefs_django.checks.running.backup_checkup import check_backup
+        from litefs_django.diagnosis.backup_checkup import check_backup
 
         yield from check_backup(settings, _cluster_id(settings.data_path, facts.reports))
 
