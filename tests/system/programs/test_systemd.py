@@ -29,16 +29,15 @@ ROOT_URLCONF = "settings"
 urlpatterns = []
 MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_django"]
-DATABASES = {{"default": {{"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
-LITEFS = {{
-    "BINARY": {binary!r},
+DATABASES = {"default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+LITEFS = {
     "NODE": os.environ.get("NODE"),
-    "NODES": {{"web1": {{"ADDRESS": "127.0.0.1", "URL": "http://127.0.0.1:8000"}}}},
+    "NODES": {"web1": {"ADDRESS": "127.0.0.1", "URL": "http://127.0.0.1:8000"}},
     "SECRET": os.environ.get("LITEFS_SECRET"),
     "MOUNT_PATH": "/var/lib/mysite/databases",
     "DATA_PATH": "/var/lib/mysite/litefs",
     "RUN_PATH": "/run/mysite/litefs",
-}}
+}
 """
 PROGRAM = """
 import os, sys
@@ -78,7 +77,8 @@ def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Ite
     with SystemdServer(tmp_path_factory.mktemp("server"), paths) as server:
         server.run("useradd", "--system", "--home-dir=/var/lib/mysite", "mysite")
         server.write("/srv/mysite/manage.py", PROGRAM.format(root=str(ROOT)))
-        server.write("/srv/mysite/settings.py", SETTINGS.format(binary=str(litefs_binary)))
+        server.write("/srv/mysite/settings.py", SETTINGS)
+        server.run("install", str(litefs_binary), "/usr/local/bin/litefs")  # as the page suggests
         server.write("/srv/mysite/mysite/wsgi.py", WSGI)
         server.run("ln", "-s", sys.prefix, "/srv/mysite/.venv")
         server.write("/etc/mysite.env", ENVIRONMENT, mode=0o600)
