@@ -143,8 +143,8 @@ FAULTS = [
     Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
     Fault(
         "a standby confirms what is not on its disk",
-        "if is_kept and stream is self.stream:",
-        "if stream is self.stream:",
+        "applied = self._wait_for_litefs(batch.positions, stream)",
+        "applied = batch.positions",
         "receipts",
     ),
     Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),

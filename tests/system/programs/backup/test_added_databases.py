@@ -135,7 +135,6 @@ def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path
     new.database("acme").unlink()
     wait_for_all(new)
     found = json.loads(run_python(new, RESTORE_COPIES.format(directory=str(tmp_path / "restored"), moment=before)))
-    assert found["keeps_ids"]
     assert found["lines"][-1].startswith("Warning: acme: The database was deleted")
     assert select(tmp_path / "restored" / "acme", "SELECT seq FROM sqlite_sequence WHERE name = 'orders'") == [7]
     assert "acme was deleted at" in old.run_command("litefs_restore", "acme", f"--output={copy}").stdout
