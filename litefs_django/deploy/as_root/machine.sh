@@ -778,8 +778,10 @@ install_dns() {
     rm -rf "$venv.installed" "$venv"
     install -d -o litefs-dns -g litefs-dns "$venv"
     quietly "${as_user[@]}" /usr/bin/python3 -m venv "$venv"
-    quietly "${as_user[@]}" "$venv/bin/pip" install --no-cache-dir --disable-pip-version-check --progress-bar off \
-        "${wheels[0]}[dns]" "$3"
+    # PySyncObj needs this limit, as in templates/install.
+    echo 'setuptools<78' | "${as_user[@]}" tee "$venv/limit.txt" > /dev/null
+    quietly "${as_user[@]}" env PIP_CONSTRAINT="$venv/limit.txt" PIP_BUILD_CONSTRAINT="$venv/limit.txt" \
+        "$venv/bin/pip" install --no-cache-dir --disable-pip-version-check --progress-bar off "${wheels[0]}[dns]" "$3"
     sync --file-system "$venv"
     touch "$venv.installed"
 }
