@@ -1,1 +1,1 @@
-"""How the nodes agree on one primary and copy its transactions. No Django."""
+"""Elects the primary, and copies its transactions to the other nodes. No Django."""

@@ -151,7 +151,7 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
 
 
 def _lock(litefs: LiteFSClient, file: DatabaseFile, lock: int, progress: InterruptibleProgress) -> None:
-    """Take LiteFS's lock of the database. New reads wait meanwhile. Raise CopyError if a running one is too long."""
+    """Take LiteFS's lock of the database. This blocks new reads. Raise CopyError if a read does not end in time."""
     readers_file = file.readers_file(file.node_file.generation())
     for _ in range(_ATTEMPTS):
         progress.step("Waiting for readers")

@@ -186,7 +186,7 @@ class Migrator:
         status = ask_status(peers_from_settings(settings), primary.name, SYNC_TIMEOUT)
         if not status.application or status.migrating:
             return False
-        # This node may only lag behind.
+        # Perhaps this node just lags behind.
         database = cast(DatabaseWrapper, connections[alias])
         position = status.positions.get(database.database_file.path.name)
         if not nodes.wait_for(position, SYNC_TIMEOUT, alias) or not describe_missing(database):

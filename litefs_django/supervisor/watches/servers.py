@@ -46,7 +46,7 @@ _COMPLAINT_TIMEOUT = 2.0
 # A node complains after each failed check. Between two complaints lie at most one check and the delivery of both.
 _MAX_COMPLAINT_GAP = TIMEOUT + 2 * _COMPLAINT_TIMEOUT
 
-_IDLE_SHARE = 0.03  # of a core; a server that hangs uses no more
+_IDLE_SHARE = 0.03  # of a core; a hanging server uses at most this much
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
