@@ -31,7 +31,7 @@ from litefs_django.data.moments import format_moment
 from litefs_django.data.output import Output, command_errors
 from litefs_django.data.restoring import local_page_count, offering_moments
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.confirmed_reads import ReadConfirmation, describe_doubt
+from litefs_django.db.backends.sqlite3.read_confirmation import ReadConfirmation, describe_doubt
 from litefs_django.db.log import logger
 from litefs_django.db.used_ids import MAY_BE_REUSED
 from litefs_django.ipc.supervised import is_supervised

@@ -28,7 +28,7 @@ from litefs_django.checks.setups import is_shared, uploads_directory
 from litefs_django.checks.storages import media_prefixes
 from litefs_django.conf import site_conf
 from litefs_django.data.progress import InterruptibleProgress
-from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.db.used_ids.upload_names import DELETED
 from litefs_django.files import linked_files
 from litefs_django.files.added_databases import find_added, temporary_alias

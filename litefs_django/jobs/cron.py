@@ -26,7 +26,7 @@ from litefs_django.cluster.peers.peers import peers_from_settings
 from litefs_django.conf import site_conf
 from litefs_django.conf.own_litefs import is_own_litefs
 from litefs_django.conf.required import require_settings
-from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.health.status.results import NodeStatus
 from litefs_django.jobs.cron_claims import MAX_WAIT, JobRun
 from litefs_django.jobs.cron_timer import Timer

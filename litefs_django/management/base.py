@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django.data.output import Output
 from litefs_django.data.progress import InterruptibleProgress
+from litefs_django.db import current_request
 from litefs_django.system.errors import LiteFSError, SettingsError
 
 
@@ -20,9 +22,13 @@ class LiteFSCommand(BaseCommand):
 
     System checks do not run: a check may open a database while LiteFS is down, and a failing check must not prevent a
     backup.
+
+    Its reads do not wait for the standby, because it may have to start or repair a cluster that has none.
     """
 
     requires_system_checks = []
+    # True if the command runs the site's own work, which must read only saved data.
+    runs_job = False
 
     def run_from_argv(self, argv: list[str]) -> None:
         gc.freeze()  # searching the loaded site for garbage, also at the exit, would slow a short command down
@@ -31,7 +37,8 @@ class LiteFSCommand(BaseCommand):
     def execute(self, *args: Any, **options: Any) -> str | None:
         self.verbosity: int = options["verbosity"]
         try:
-            return super().execute(*args, **options)
+            with nullcontext() if self.runs_job else current_request.reading_unconfirmed():
+                return super().execute(*args, **options)
         except LiteFSError as error:
             raise CommandError(str(error)) from error
         except ImproperlyConfigured as error:

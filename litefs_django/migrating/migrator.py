@@ -21,7 +21,7 @@ from litefs_django.conf import site_conf
 from litefs_django.conf.own_litefs import is_own_litefs
 from litefs_django.data.output import command_errors
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.confirmed_reads import ReadConfirmation, describe_doubt
+from litefs_django.db.backends.sqlite3.read_confirmation import ReadConfirmation, describe_doubt
 from litefs_django.ipc.supervised import is_supervised
 from litefs_django.migrating import progress
 from litefs_django.migrating.missing import SYNC_TIMEOUT, describe_missing

@@ -14,7 +14,7 @@ from litefs_django.cluster.peers.peers import Peers, peers_from_settings
 from litefs_django.conf import site_conf
 from litefs_django.conf.settings import ClusterConfig
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.confirmed_reads import ReadConfirmation, describe_doubt
+from litefs_django.db.backends.sqlite3.read_confirmation import ReadConfirmation, describe_doubt
 from litefs_django.health.deploy_commands import with_command
 from litefs_django.health.status.results import Finding
 from litefs_django.migrating.progress import describe_partly_unapplied

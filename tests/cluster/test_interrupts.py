@@ -231,7 +231,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
         counters.waits.clear()
         with (
             counters.other_writer() if work is after_waiting else nullcontext(),
-            RequestState(HttpRequest(), is_write=True, may_answer_saved=True).as_current() as request,
+            RequestState(HttpRequest(), is_write=True).as_current() as request,
         ):
             has_returned = interrupter.run(lambda: work(counters))
         with interrupter.naming_the_point():

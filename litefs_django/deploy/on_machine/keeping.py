@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import DatabaseError
 
 from litefs_django.conf import site_conf
-from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY
 from litefs_django.deploy.errors import DeployError

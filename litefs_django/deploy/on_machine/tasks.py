@@ -18,7 +18,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.conf import site_conf
-from litefs_django.db.confirmed_reads import confirmed_reads
+from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError

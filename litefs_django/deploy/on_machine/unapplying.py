@@ -26,8 +26,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from litefs_django.conf import site_conf
+from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
-from litefs_django.db.confirmed_reads import confirmed_reads
 from litefs_django.db.used_ids.schema_changes import remember_dropped
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 from functools import partial
 
-from django.db import OperationalError, connections
+from django.db import connections
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.error_handling import DiskFull
-from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.backends.sqlite3.error_handling import DiskFull, UnconfirmedRead
 from litefs_django.db.current_request import RequestState
 from litefs_django.forwarding import error_pages, function_calls, log
-from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
+from litefs_django.forwarding.blocking_steps import RunSync, RunView, Steps
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.running import receivers
@@ -33,8 +32,6 @@ def run_view(state: RequestState) -> Steps[HttpResponseBase | None]:
         try:
             if state.stopped_by is None:
                 _check_failures(response, state)
-            if state.stopped_by is None and state.unknown_commit_error is None:
-                yield from _wait_for_standby(state)
         except BaseException as error:
             close_resources(response)
             if isinstance(error, Abort):
@@ -89,38 +86,15 @@ def _check_failures(response: HttpResponseBase, state: RequestState) -> None:
 def _failure_page(state: RequestState) -> ErrorPage:
     if state.unknown_commit_error is not None or state.may_have_run:
         return error_pages.UNKNOWN
+    cause = None if state.failure is None else state.failure.__cause__
+    # If a form was sent twice, the change in doubt may be that of its first request.
+    if isinstance(cause, UnconfirmedRead):
+        return error_pages.UNKNOWN
     if state.saved_commits > 0:
         return error_pages.PARTLY_SAVED
-    if state.failure is not None and isinstance(state.failure.__cause__, DiskFull):
+    if isinstance(cause, DiskFull):
         return error_pages.INTERRUPTED_BY_DISK
     return error_pages.INTERRUPTED
-
-
-def _wait_for_standby(state: RequestState) -> Steps[None]:
-    """Hold the response until the standby has each transaction that the view may have read. Raise Abort.
-
-    The standby is the replica that must receive a write before the write counts as saved. A commit waits for that. But
-    if a form is sent twice, the second request may find the row of the first, and answer "saved" without a commit.
-    """
-    try:
-        for reads in list(state.reads.values()):
-            # A page starts again, or is answered as it is. Any other response can only wait.
-            reads.awaits_outcome = state.is_write or state.has_written
-            pauses = standby_wait.pauses(reads.database_file)
-            while reads.must_wait:
-                are_received = yield ReadMount(reads.are_received)
-                if are_received:
-                    break
-                yield Sleep(next(pauses), reads.sleep)
-    except standby_wait.NotOnStandby as error:
-        is_page = not state.is_write and not state.has_written
-        if is_page and isinstance(error, standby_wait.NoStandby):
-            # Writes are refused until a standby returns, but the site stays readable.
-            return
-        logger.warning("%s may have read a transaction that can be lost: %s", describe(state.request), error)
-        if not state.may_restart:
-            raise Abort(error_pages.UNKNOWN) from None
-        state.stop(OperationalError(f"It may have read a transaction that can be lost: {error}"))
 
 
 def _discard_connections() -> None:

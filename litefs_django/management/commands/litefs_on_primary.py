@@ -20,6 +20,7 @@ class Command(LiteFSCommand):
         "primary, or the next one, has started the command."
     )
 
+    runs_job = True
     _is_own_process = False
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -39,7 +39,7 @@ class Reader:
     def __init__(self, cluster: Cluster, connection: DatabaseWrapper, directory: Path) -> None:
         file = connection.database_file
         self.connection = connection
-        with RequestState(HttpRequest(), may_answer_saved=True).as_current() as self.request:
+        with RequestState(HttpRequest()).as_current() as self.request:
             connection.cursor().execute(INSERT)
         with closing(sqlite3.connect(file.path, isolation_level=None)) as other:
             other.execute(INSERT)

@@ -1,23 +1,29 @@
-"""A response that may say "saved" waits until the standby has what the request has read."""
+"""The backend returns no result before the standby has all that it may show."""
 
 from __future__ import annotations
 
+import sqlite3
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
-from django.http import HttpRequest
+from django.db import IntegrityError, OperationalError, transaction
 
-from litefs_django.cluster.standby.received_file import ReceivedFile, State
+from litefs_django.cluster.standby.received_file import ReceivedFile, ReceivedFileWriter, State
+from litefs_django.db.backends.sqlite3.error_handling import StandbyMissing, UnconfirmedRead
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
-from litefs_django.db.current_request import RequestState
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
-from tests.support.fixtures import StartPython
+from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython
 from tests.support.node import DATABASE, Node
 from tests.support.requirements import require_program
+from tests.support.visitor import Visitor
 
 pytestmark = pytest.mark.django_db(databases=[])
 
@@ -40,9 +46,11 @@ def test_a_row_that_the_standby_never_gets_is_not_reported(strict_pair: Cluster)
         first = pool.submit(register, primary, "POST", "7")
         wait_until_visible(primary)
         second = pool.submit(register, primary, "POST")
-        assert register(primary, "GET") == (200, 7), "the site stays readable"
-        # It gets the 503 if the primary refuses writes before the view has started.
+        # They get the 503 if the primary refuses writes before the view has started.
+        assert register(primary, "GET") in [(503, None), (504, None)]
         assert second.result() in [(503, None), (504, None)]
+        assert register(primary, "GET") == (503, None)
+        assert Visitor("a").read(primary).value == 7, "READS stays readable"
         assert first.result() == (504, None)
     primary.wait_for(primary.has_standby, "the standby is back")
     assert register(primary, "POST") == (200, 7)
@@ -85,15 +93,133 @@ def test_running_commits_and_changes_of_the_primary(strict_pair: Cluster, start_
         reads.are_received()
 
 
-@pytest.mark.parametrize("began_on_primary", [False, True])
-def test_reads_on_a_former_primary(pair: Cluster, began_on_primary: bool) -> None:
-    """A view in READS may have written to another database, but has read nothing that a standby could lack."""
-    replica = pair.replica
-    request = RequestState(HttpRequest(), may_answer_saved=began_on_primary)
-    with closing(open_connection(replica)) as connection, request.as_current() as state:
-        state.has_written = True
-        connection.cursor().execute("SELECT 1")
-        assert bool(state.reads) is began_on_primary
+def select(database: Any) -> object:
+    return database.cursor().execute("SELECT value FROM cluster_counter").fetchall()
+
+
+def in_atomic(read: Callable[[Any], object]) -> Callable[[Any], object]:
+    return lambda database: transaction.atomic(database.alias)(read)(database)
+
+
+def run(sql: str) -> Callable[[Any], object]:
+    return lambda database: database.cursor().execute(sql).fetchall()
+
+
+def insert_again(database: Any) -> object:
+    try:
+        return run("INSERT INTO cluster_counter (name, value) VALUES ('a', 0)")(database)
+    except IntegrityError:
+        return "it exists"
+
+
+def fail_after_update(database: Any) -> object:
+    """Like a view that finds an order paid, and leaves its transaction with an exception."""
+    count = database.cursor().execute("UPDATE cluster_counter SET value = 7 WHERE value <> 7").rowcount
+    transaction.set_rollback(True, database.alias)
+    return count
+
+
+def claim(database: Any) -> object:
+    rows = run("UPDATE cluster_counter SET name = 'b' RETURNING value")(database)
+    transaction.set_rollback(True, database.alias)
+    return rows
+
+
+def read_blob(database: Any) -> object:
+    with database.connection.blobopen("cluster_counter", "name", database.row, readonly=True) as blob:
+        return blob.read()
+
+
+def copy(database: Any) -> object:
+    with closing(sqlite3.connect(":memory:")) as target:
+        database.connection.backup(target)
+        return target.execute("SELECT value FROM cluster_counter").fetchall()
+
+
+# Each way to learn of a row, and its result.
+READERS: dict[str, tuple[Callable[[Any], object], object]] = {
+    "a query": (select, [(7,)]),
+    "a query in atomic()": (in_atomic(select), [(7,)]),
+    "other SQL": (run("with a as (select value from cluster_counter) select * from a"), [(7,)]),
+    "no row": (run("SELECT 1 WHERE NOT EXISTS (SELECT * FROM cluster_counter)"), []),
+    "sqlite3's cursor": (lambda database: database.connection.execute("SELECT 1").fetchall(), [(1,)]),
+    "a constraint": (insert_again, "it exists"),
+    "a constraint in atomic()": (in_atomic(insert_again), "it exists"),
+    "an update of no row": (in_atomic(fail_after_update), 0),
+    "an update that returns rows": (in_atomic(claim), [(7,)]),
+    "a blob": (read_blob, b"a"),
+    "a backup": (copy, [(7,)]),
+    "serialize()": (lambda database: bool(database.connection.serialize()), True),
+}
+
+
+def test_no_caller_gets_a_row_that_the_standby_lacks(strict_pair: Cluster) -> None:
+    """The commit is that of another program, which tells the backend nothing."""
+    primary = strict_pair.primary
+
+    def read(name: str, row: int) -> object:
+        reader, _ = READERS[name]
+        with closing(open_connection(primary, timeout=5)) as database:
+            database.ensure_connection()
+            database.row = row
+            try:
+                return reader(database)
+            except (OperationalError, sqlite3.OperationalError) as error:
+                return type(error.__cause__ or error)
+
+    with closing(open_connection(primary)) as earlier, ThreadPoolExecutor(len(READERS)) as pool:
+        assert select(earlier) == []
+        with strict_pair.standby.paused("lease"):
+            with closing(sqlite3.connect(primary.database(), isolation_level=None)) as other:
+                row = other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)").lastrowid
+            found = {name: pool.submit(read, name, row) for name in READERS}
+            with pytest.raises(OperationalError, match="its last change may be lost"):
+                select(earlier)
+            for name, result in found.items():
+                # Writers take turns, and are refused once the primary has given its standby up.
+                assert result.result() in (UnconfirmedRead, StandbyMissing, sqlite3.OperationalError), name
+        primary.wait_for(primary.has_standby, "the standby is back")
+        assert select(earlier) == [(7,)]
+    assert {name: read(name, row) for name in READERS} == {name: result for name, (_, result) in READERS.items()}
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_each_reader_waits_until_the_standby_confirms(
+    pair: Cluster, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test writes the confirmations: a real standby that waits so long would be replaced."""
+    reader, expected = READERS[name]
+    standby = ReceivedFileWriter(tmp_path)
+    standby.begin(1)
+    monkeypatch.setattr(RoleTracker, "received_file", ReceivedFile(tmp_path))
+    sleep = Mock(side_effect=lambda seconds: standby.set_received(DATABASE, 1 << 40))
+    monkeypatch.setattr(UnconfirmedReads, "sleep", sleep)
+    with closing(open_connection(pair.primary)) as database:
+        database.ensure_connection()
+        with closing(sqlite3.connect(pair.primary.database(), isolation_level=None)) as other:
+            database.row = other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)").lastrowid
+        assert not sleep.called
+        assert reader(database) == expected
+        assert sleep.called
+        # Until the next commit, the connection asks no more.
+        monkeypatch.delattr(UnconfirmedReads, "are_received")
+        assert select(database) == [(7,)]
+
+
+@pytest.mark.slow
+def test_a_command_on_a_replica_gets_no_row_that_the_standby_lacks(start_cluster: MakeCluster) -> None:
+    """The standby's LiteFS hangs, but the third node receives the commit."""
+    cluster = start_cluster(LEASE_TTL=LONG_LEASE)
+    primary, standby = cluster.primary, cluster.standby
+    (third,) = cluster.others(primary, standby)
+    with closing(open_connection(third)) as database:
+        assert select(database) == []
+        with standby.paused("litefs", "lease"):
+            with closing(sqlite3.connect(primary.database(), isolation_level=None)) as other:
+                other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)")
+            wait_until_visible(third)
+            assert select(database) == [(7,)]
+            assert primary.standby_names() == [third.name], "the read has waited for the next standby"
 
 
 @pytest.mark.exhaustive

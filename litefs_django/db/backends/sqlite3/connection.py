@@ -160,6 +160,7 @@ class GuardedConnection(ConnectionGuards):
         else:
             super().backup(target, **kwargs)
             self.raise_if_replaced()
+        self.saved_reads.wait()
 
     def _copy_without_shrinking(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         """Copy this database without making the target smaller: LiteFS stops replicating a database that shrinks."""
@@ -182,6 +183,7 @@ class GuardedConnection(ConnectionGuards):
         self.raise_if_replaced()
         content = super().serialize(**kwargs)
         self.raise_if_replaced()
+        self.saved_reads.wait()
         return content
 
     def blobopen(self, *args: Any, **kwargs: Any) -> sqlite3.Blob:
@@ -198,6 +200,8 @@ class GuardedConnection(ConnectionGuards):
             blob = self._open_blob_for_reading(*args, **kwargs)
         elif self.in_transaction:
             self.has_opened_blob = True
+            # The writer lock must come first, or another commit could follow the wait.
+            self.run(StatementKind.WRITE, self.saved_reads.wait)
             blob = self.run(StatementKind.WRITE, lambda: open_blob(*args, readonly=False, **kwargs))
         else:
             # SQLite would commit when the blob is closed, without `run`.
@@ -210,6 +214,7 @@ class GuardedConnection(ConnectionGuards):
         blob = super().blobopen(*args, readonly=True, **kwargs)
         try:
             self.raise_if_replaced()
+            self.saved_reads.wait()
         except BaseException:
             blob.close()
             raise

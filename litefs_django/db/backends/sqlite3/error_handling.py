@@ -48,6 +48,10 @@ class CommitLost(LiteFSUnavailable):
     """This node has failed during the commit, and the cluster continues without it. Nothing was written."""
 
 
+class UnconfirmedRead(LiteFSUnavailable):
+    """The result of a statement depends on a commit that the cluster may lose, so the caller does not get it."""
+
+
 class DiskFull(sqlite3.OperationalError):
     """LiteFS has no room left on this node. Nothing was written."""
 

@@ -54,15 +54,21 @@ def _exempt_process(**kwargs: object) -> None:
     _next_check = math.inf
 
 
+def is_exempt() -> bool:
+    """Return True in a server, and in the commands of this app."""
+    if _next_check < math.inf:
+        is_own_command = len(sys.argv) > 1 and sys.argv[1].startswith("litefs_")
+        if is_own_command or is_supervised() or site_conf.is_test_run():
+            _exempt_process()
+    return _next_check == math.inf
+
+
 def wait_if_due(connection: Any, sql: str, is_reading: IsReading) -> None:
     """Call this before each statement of a read-only connection. Raise OperationalError if the data may be old."""
     global _next_check
     if time.monotonic() < _next_check:
         return
-    is_own_command = len(sys.argv) > 1 and sys.argv[1].startswith("litefs_")
-    if is_own_command or is_supervised() or site_conf.is_test_run():
-        _exempt_process()
-    elif _must_be_current(connection, sql):
+    if not is_exempt() and _must_be_current(connection, sql):
         _wait(connection.database_file, is_reading)
         # Another thread may have exempted the process meanwhile.
         _next_check = max(_next_check, time.monotonic() + FRESH_FOR)

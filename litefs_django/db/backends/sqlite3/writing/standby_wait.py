@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import NamedTuple
 
 from litefs_django.cluster.standby.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.writing import txids
-from litefs_django.db.backends.sqlite3.writing.outcome_wait import PAUSE, OutcomeWait, Undecided
+from litefs_django.db.backends.sqlite3.writing.outcome_wait import PAUSE
 from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.log import logger
@@ -70,6 +70,28 @@ def wait_while_missing(database_file: DatabaseFile, received: ReceivedFile) -> N
         time.sleep(PAUSE)
 
 
+def is_missing(database_file: DatabaseFile) -> bool:
+    """Return True while this primary has no standby, and must not save alone."""
+    try:
+        return database_file.received_file(database_file.node_file.generation()).state() is State.REFUSING
+    except LiteFSUnavailable:  # each statement raises this error, too
+        return False
+
+
+def has_received_all(database_file: DatabaseFile) -> bool:
+    """Return True if the standby has the last transaction of this database. Reads the mount."""
+    name = database_file.path.name
+    try:
+        position = database_file.mount.position(name)
+        if position is None:
+            # Either the database does not exist, or LiteFS has stopped.
+            return database_file.mount.device() is not None
+        received = database_file.received_file(database_file.node_file.generation())
+    except (MountError, LiteFSUnavailable):
+        return False
+    return not position.txid or received.has_received(name, position.txid)
+
+
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
     """Return once the standby has received this transaction. Raise NotOnStandby."""
     # The lease process wakes this thread, so the pauses can be long. Green threads have to poll.
@@ -107,15 +129,10 @@ class UnconfirmedReads:
     `wal_index` is that of a connection that reads. It saves requests to LiteFS.
     """
 
-    # If True, a failure does not end the wait before the cluster has decided (outcome_wait.py).
-    awaits_outcome = False
-    _outcome: OutcomeWait | None = None  # after a failure
-
     def __init__(self, database_file: DatabaseFile, received: ReceivedFile, wal_index: WalIndex | None = None) -> None:
         self.database_file = database_file
         self._received = received
         self._grant = received.grant()
-        self._grant_id = received.grant_id()
         self._wal_index = wal_index  # until the first check
         self._guess: _Guess | None = None
         self._first_txid: int | None = None  # the last transaction at the first check
@@ -134,23 +151,11 @@ class UnconfirmedReads:
             if self.txid is None:
                 self.txid = self._find_txid()
             return self.txid is not None and is_received(self.database_file, self._received, self._grant, self.txid)
-        except NotOnStandby as failure:
+        except NotOnStandby:
             # A switchover also ends the role, but only after it has passed all transactions on.
             if self.must_wait:
-                return self._are_saved_after(failure)
+                raise
             return True
-
-    def _are_saved_after(self, failure: NotOnStandby) -> bool:
-        """Return True once a later primary has confirmed them. Raise `failure` if none will, or not in time."""
-        if not self.awaits_outcome or self.txid is None:
-            raise failure
-        if self._outcome is None:
-            self._outcome = OutcomeWait(self.database_file, self._grant_id, self.txid)
-        with suppress(Undecided):
-            is_saved = self._outcome.is_saved()
-            if is_saved is not False:
-                return bool(is_saved)
-        raise failure
 
     def sleep(self, seconds: float) -> None:
         """Sleep until the standby receives more, or for `seconds` if the next check does not depend on that."""

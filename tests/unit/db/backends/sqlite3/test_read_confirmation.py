@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from litefs_django.db.confirmed_reads import ReadConfirmation
+from litefs_django.db.backends.sqlite3.read_confirmation import ReadConfirmation
 
 
 def test_a_lost_role_without_a_standby() -> None:

@@ -1,7 +1,8 @@
 """The confirmation that the cluster has saved what a command has found in a database.
 
 A node shows transactions that the cluster may never get: those that wait for the standby, and those that it wrote
-while it was cut off. So a command that finds its work done needs the same confirmation as a commit.
+while it was cut off. The commands of this app may read them, so one that finds its work done needs the same
+confirmation as a commit. For the site's own code, the backend asks for it (saved_reads.py).
 """
 
 from __future__ import annotations
