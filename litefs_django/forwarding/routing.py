@@ -41,10 +41,14 @@ _in_use: set[str] = set()
 
 
 class Route(NamedTuple):
-    """The rules for one request. With neither flag it is a *page*, which runs on the primary, and may be repeated."""
+    """The rules for one request. Unless it `is_page_in_reads`, no primary starts its view a second time."""
 
-    starts_once: bool = False  # it is a *write*: no primary starts its view a second time
+    is_write: bool = False  # any other request is a *page*, even if its view saves something
     may_run_on_replica: bool = False
+
+    @property
+    def is_page_in_reads(self) -> bool:
+        return self.may_run_on_replica and not self.is_write
 
 
 def set_flag(view: Any, flag: str) -> None:
@@ -71,9 +75,9 @@ def find_route(request: HttpRequest, reads: Sequence[str], writes: Sequence[str]
     view = _find_view(request) if READS in _in_use or WRITES in _in_use else None
     is_safe = request.method in SAFE_METHODS
     if has_flag(view, WRITES) or _matches(writes, request):
-        return Route(starts_once=True)
+        return Route(is_write=True)
     is_read = has_flag(view, READS) or (is_safe and _matches(reads, request))
-    return Route(starts_once=not is_safe, may_run_on_replica=is_read and not _saves_session(request))
+    return Route(is_write=not is_safe, may_run_on_replica=is_read and not _saves_session(request))
 
 
 def has_reads(reads: Sequence[str]) -> bool:
@@ -126,7 +130,7 @@ def _saves_session(request: HttpRequest) -> bool:
 
 def will_write(request: HttpRequest, route: Route) -> bool:
     """Return True if it is known before the view that the request needs a primary."""
-    return (route.starts_once and not route.may_run_on_replica) or _saves_session(request)
+    return (route.is_write and not route.may_run_on_replica) or _saves_session(request)
 
 
 def _find_view(request: HttpRequest) -> object:

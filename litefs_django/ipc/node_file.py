@@ -12,7 +12,7 @@ replaces it with a new file. It has these words (shared_words.py):
     6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start, or 0
     7  stopping            1 from the beginning of a planned stop
     8  voting              1 once this node votes, or if it is alone or not a member; 2 is added while its role as the
-                           primary has to be confirmed, and 4 while the holder of the lease sends no heartbeats
+                           primary has to be confirmed
     9  waiting since       time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown
     10 history             number of the last grant whose history the databases share; 0 if unknown
     11 role changes        grows with each change of LiteFS's role; odd while it is the primary
@@ -70,7 +70,6 @@ _NO_PRIMARY = 13
 # The bits of the word "voting".
 _IS_VOTING = 1
 _IS_UNCONFIRMED = 2
-_IS_HOLDER_SILENT = 4
 
 _CONFIRMATION_INTERVAL = 0.002  # seconds
 
@@ -232,9 +231,6 @@ class NodeFileLeaseWriter:
         """Write if commits may be acknowledged (election/pause_guard.py)."""
         self._set_bit(_IS_UNCONFIRMED, not is_confirmed)
 
-    def set_holder_silent(self, is_silent: bool) -> None:
-        self._set_bit(_IS_HOLDER_SILENT, is_silent)
-
     def _set_bit(self, bit: int, is_set: bool) -> None:
         if is_set:
             self._words[_VOTING] |= bit
@@ -347,10 +343,6 @@ class NodeFile:
         """Wait until the primary's role is confirmed, or its lease has expired."""
         while not self.is_confirmed() and self.has_valid_lease():
             time.sleep(_CONFIRMATION_INTERVAL)
-
-    def is_holder_silent(self) -> bool:
-        """Return True if the holder of the lease sends no heartbeats."""
-        return bool(self._read_current(_VOTING) & _IS_HOLDER_SILENT)
 
     def holder(self) -> int | None:
         """Return the `name_digest` of the node that holds the lease, or 0. None without a running lease process."""

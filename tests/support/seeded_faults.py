@@ -80,9 +80,9 @@ FAULTS = [
         "kill_points",
     ),
     Fault(
-        "a response does not wait for what it has read",
-        "while reads.must_wait:\n                are_received = yield",
-        "while False:\n                are_received = yield",
+        "a query does not wait for what it has read",
+        "connection.saved_reads.wait(self.end_read)",
+        "pass",
         "unconfirmed_reads",
     ),
     Fault("a guessed TXID needs no proof", "if _matches.get(file.path) == match:", "if True:", "guessed_txids"),
@@ -100,9 +100,16 @@ FAULTS = [
     ),
     Fault(
         "an unanswered write is sent again",
-        "if self._starts_once or may_still_run or Note.LAST_START in self.original.notes:",
+        "if not self.original.may_repeat or may_still_run:",
         "if may_still_run:",
         "forwarding/errors",
+    ),
+    Fault("an unanswered page is sent again", "if not self.route.is_page_in_reads:", "if False:", "repeating"),
+    Fault(
+        "a node without a primary runs any page",
+        "return route.is_page_in_reads and routing",
+        "return not route.is_write and routing",
+        "replicas",
     ),
     Fault(
         "a switchover does not wait for running forms",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from http.server import BaseHTTPRequestHandler
+from pathlib import Path
 
 from tests.support.local_server import LocalServer
 
@@ -27,3 +28,16 @@ class Service(LocalServer):
                 self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{count}".encode())
 
         super().__init__(Handler)
+
+
+class FileService:
+    """The same in a file, which the hosts of a simulated network can reach even while they are cut off."""
+
+    def __init__(self, path: Path) -> None:
+        path.touch()
+        self._path = path
+        self.url = str(path)
+
+    @property
+    def calls(self) -> list[str]:
+        return self._path.read_text().splitlines()

@@ -133,10 +133,12 @@ def test_an_outage(settings: Any, capsys: pytest.CaptureFixture[str], is_async: 
         return response.status_code, response.has_header("Retry-After"), capsys.readouterr().out.count("RUN")
 
     settings.ROOT_URLCONF = helper_views.__name__
+    settings.LITEFS = {"ENABLED": False, "READS": helper_views.READS}
     with as_replica(has_primary=False):
         assert litefs_django.primary() is None
-        assert fetch("GET", "/default/read/") == (200, False, 1)
-        assert fetch("GET", "/default/create/") == (503, False, 1)
+        assert fetch("GET", "/default/read/") == (503, True, 0)
+        assert fetch("GET", "/plain/read/") == (200, False, 1)
+        assert fetch("GET", "/plain/create/") == (503, False, 1)
         assert fetch("GET", "/plain/read/", "sessionid") == (503, True, 0)
         assert fetch("POST", "/default/create/") == (503, True, 0)
         with pytest.raises(NotPrimaryError, match="no primary was available"):

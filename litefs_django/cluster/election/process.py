@@ -288,7 +288,6 @@ class _LeaseProcess:
     def _publish_role(self) -> None:
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)
         self._node_file.set_holder(self._member.holder)
-        self._node_file.set_holder_silent(self._member.is_holder_silent)
 
     def _beat_if_due(self) -> None:
         """Beat if that is due soon. Each step of Raft calls this, too, which saves a wake-up."""

@@ -148,11 +148,6 @@ class LocalMember:
         return None if has_expired else state.lease.node
 
     @property
-    def is_holder_silent(self) -> bool:
-        """True unless the holder sends heartbeats. It does so as the leader, which it becomes soon after its grant."""
-        return not self._has_primary or self.raft_leader != self.holder
-
-    @property
     def has_successor(self) -> bool:
         """True while this node is handing its role to another one."""
         return bool(self._notices.get("successor"))

@@ -41,8 +41,7 @@ from litefs_django.forwarding.wire.transport import (
 from litefs_django.system import unix_socket
 from litefs_django.system.threads import run_in_thread
 
-# Seconds before an unused connection is closed. Servers close theirs after 2 s or more; a page that is sent at that
-# moment has to be sent again.
+# Seconds before an unused connection is closed. Servers close theirs after 2 s or more.
 MAX_IDLE = 1.0
 # The same for the proxy of a node with HTTPS, which keeps connections for minutes. A handshake costs more than a page.
 MAX_IDLE_TLS = 60.0
@@ -188,7 +187,7 @@ def _send(outgoing: OutgoingRequest) -> PrimaryResponse:
 
 def _kept_or_new_connection(outgoing: OutgoingRequest) -> HTTPConnection:
     max_idle = MAX_IDLE if outgoing.identity is None else MAX_IDLE_TLS
-    while connection := _pool.take(_destination(outgoing), max_idle):
+    while not outgoing.needs_new_connection and (connection := _pool.take(_destination(outgoing), max_idle)):
         # An unused connection is readable only if the server has closed it, or has sent unexpected data.
         if not is_readable(connection.sock):
             return connection

@@ -20,7 +20,6 @@ from litefs_django.system.mutual_tls import Identity
 
 # Seconds for the server of a former primary to react to a health check. While it does, its requests go on.
 OLD_PRIMARY_TIMEOUT = 2.0
-SILENT_PRIMARY_TIMEOUT = 0.5  # for the first check, if the request can be sent again
 
 # Seconds. They do not depend on the timeout: a higher one must get each extension that a lower one gets.
 _SILENCE = 15.0  # without a sign of life, after which the server gets health checks
@@ -41,7 +40,6 @@ class _Probe:
     def __init__(self, url: str) -> None:
         self.answered_at = -inf
         self.refused_at = -inf
-        self.asked_at = inf  # the start of the check that is running
         self._url = url
         self._running = threading.Lock()
 
@@ -53,7 +51,6 @@ class _Probe:
                 self._running.release()
 
     def _ask(self, identity: Identity | None) -> None:
-        self.asked_at = time.monotonic()
         try:
             if _is_server_answering(self._url, identity, _PROBE_TIMEOUT):
                 self.answered_at = time.monotonic()
@@ -63,7 +60,6 @@ class _Probe:
             # Without an answer, the timeouts are not extended.
             pass
         finally:
-            self.asked_at = inf
             self._running.release()
 
 
@@ -97,32 +93,24 @@ def has_reacted(url: str, identity: Identity | None, since: float) -> bool:
 class OldPrimaryTimeout:
     """Decides when a request stops waiting for the former primary `name`. Each call returns True to give up.
 
-    The timeout runs while the node `is_gone`, and begins again whenever its server reacts. A request that `can_repeat`
-    gets a shorter one at first, which counts from a health check that is still unanswered. That check begins as soon as
-    the primary seems silent, and so runs while its lease expires.
+    The timeout runs while the node `is_gone`, and begins again whenever its server reacts.
     """
 
     name: str
     url: str
     identity: Identity | None
-    can_repeat: bool
     _since: float | None = field(default=None, init=False)
-    _has_reacted: bool = field(default=False, init=False)
 
     def __call__(self) -> bool:
         now = time.monotonic()
         if not is_gone(self.name):
             self._since = None
-            if self.can_repeat and node.is_primary_silent():
-                has_reacted(self.url, self.identity, now - SILENT_PRIMARY_TIMEOUT)
             return False
         if self._since is None:
-            self._since = min(now, _get_probe(self.url).asked_at) if self.can_repeat else now
+            self._since = now
         if has_reacted(self.url, self.identity, self._since):
             self._since = now
-            self._has_reacted = True
-        timeout = SILENT_PRIMARY_TIMEOUT if self.can_repeat and not self._has_reacted else OLD_PRIMARY_TIMEOUT
-        return now >= self._since + timeout
+        return now >= self._since + OLD_PRIMARY_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ class OutgoingRequest:
     connect_timeout: float
     identity: Identity | None = None  # for https
     tunnel: Tunnel | None = None  # replaces the connection to `url`
+    needs_new_connection: bool = False
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
     is_canceled: Callable[[], bool] = field(default=lambda: False, repr=False)

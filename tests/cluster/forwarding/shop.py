@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from tests.support.endpoint import Endpoint, Reply
 from tests.support.machine import wait_until
-from tests.support.service import Service
+from tests.support.service import FileService, Service
 from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
 
@@ -42,18 +42,23 @@ SERVERS = ["gunicorn", "sockets", exhaustive("wsgi"), exhaustive("uvicorn")]
 class Customers:
     """Sends one request at a time to the views of project/shop_views.py. Their caches start empty."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service | FileService) -> None:
         self.service = service
         self.visitors = [Visitor() for _ in range(3)]
         self._prefix = uuid.uuid4().hex
         self._numbers = itertools.count()
 
+    def skip(self) -> None:
+        """Leave out a request that other customers have sent in vain."""
+        next(self._numbers)
+
     def send(
         self, node: Endpoint, steps: str, view: str = "plain", method: str = "GET", body: Any = None, visitor: int = 0
     ) -> Reply:
-        """Return the response once the site has sent request_finished."""
+        """Return the response once the site has sent request_finished. After a 503, no view has run."""
         name = f"r{next(self._numbers)}"
         query = urlencode({"steps": steps, "name": name, "service": self.service.url, "prefix": self._prefix})
         reply = self.visitors[visitor].fetch(node, method, f"/shop/{view}/?{query}", body)
-        wait_until(lambda: f"finished {name}" in self.service.calls, f"{name} has finished: {reply}", timeout=30)
+        if reply.status != 503:
+            wait_until(lambda: f"finished {name}" in self.service.calls, f"{name} has finished: {reply}", timeout=30)
         return reply

@@ -26,8 +26,8 @@ from tests.support.pages import add_author, authors, ran_on
 # The tunnel would lead past the proxy. Prints a line for each attempt after FORWARDING_TIMEOUT.
 CONFIG = """
 import os
-from litefs_django.forwarding import sending, waiting
-sending.MAX_TUNNELED = -1
+from litefs_django.forwarding import attempt, waiting
+attempt.MAX_TUNNELED = -1
 next_pause = waiting.Wait.next_pause
 def report(wait):
     if wait.waited > 3:

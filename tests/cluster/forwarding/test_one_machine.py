@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from http.cookies import SimpleCookie
 from pathlib import Path
 from random import Random
+from subprocess import Popen
 from typing import Any
 
 import pytest
@@ -46,8 +47,8 @@ NOT_IN_TRANSACTIONS = {"write_in_thread"}
 
 
 @contextmanager
-def one_machine(server: str, node: Node, directory: Path) -> Iterator[Endpoint]:
-    """Run the shop without litefs_django, with the server that `server` extends."""
+def one_machine(server: str, node: Node, directory: Path, worker: Sequence[str] = ()) -> Iterator[Endpoint]:
+    """Run the shop without litefs_django, with the server that `server` extends, and with the command `worker`."""
     machine = Endpoint()
     machine.name = "one machine"
     (machine.port,) = free_ports(1)
@@ -60,12 +61,12 @@ def one_machine(server: str, node: Node, directory: Path) -> Iterator[Endpoint]:
             return machine.fetch("GET", "/shop/empty/").status == 200
         return False
 
-    with node.popen(command, env=variables, cwd=directory) as process:
-        try:
-            wait_until(answers, "the server answers", timeout=60)
-            yield machine
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
+    with ExitStack() as stack:
+        for each in filter(None, [command, worker]):
+            process = stack.enter_context(Popen(each, env=variables, cwd=directory, start_new_session=True))
+            stack.callback(os.killpg, process.pid, signal.SIGKILL)
+        wait_until(answers, "the server answers", timeout=60)
+        yield machine
 
 
 def generate(chance: Random, left_out: set[str]) -> dict[str, Any]:

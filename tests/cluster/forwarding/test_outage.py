@@ -1,4 +1,4 @@
-"""Without a primary, a node serves what anybody may see, and saves nothing."""
+"""Without a primary, a node serves only READS, as anybody may see it, and saves nothing."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from tests.support.pages import add_author, assert_not_saved, authors, ran_on
 from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
 
+READS = ["/authors/", "/who/", "/answer/", "/cached/", "/mail/"]
+
 
 @pytest.mark.parametrize(
     ("server", "options"),
     [
-        ("gunicorn", {"election": "static", "READS": []}),
-        exhaustive("asgi", {"election": "raft", "READS": []}),
-        exhaustive("uvicorn", {"election": "static", "READS": ["*"]}),
-        exhaustive("wsgi", {"bare": True, "READS": []}),
+        ("gunicorn", {"election": "static"}),
+        exhaustive("asgi", {"election": "raft"}),
+        exhaustive("uvicorn", {"election": "static"}),
+        exhaustive("wsgi", {"bare": True}),
     ],
 )
 def test_an_outage(start_cluster: MakeCluster, server: str, options: dict[str, Any]) -> None:
-    cluster = start_cluster(2, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=2, **options)
+    cluster = start_cluster(2, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=2, READS=READS, **options)
     primary, replica, member = cluster.primary, cluster.replica, Visitor()
     assert add_author(primary, "ada").status == 200
     assert member.get(primary, "/session/").status == 200
@@ -41,8 +43,12 @@ def test_an_outage(start_cluster: MakeCluster, server: str, options: dict[str, A
     assert (with_cookies.status, with_cookies.all("Set-Cookie")) == (200, [])
     assert replica.fetch("GET", "/cached/?key=outage").json == {"node": replica.name, "found": None}
 
-    # This node may have missed a logout.
-    for reply in (member.get(replica, "/authors/"), replica.fetch("GET", "/who/", None, [("Authorization", "x")])):
+    # This node may have missed a logout, or the end of a link.
+    for reply in (
+        member.get(replica, "/authors/"),
+        replica.fetch("GET", "/who/", None, [("Authorization", "x")]),
+        replica.fetch("GET", "/has/?name=ada"),
+    ):
         assert (reply.status, reply.get("Retry-After")) == (503, "2")
         assert "<h1>Not available</h1>" in reply.text
     writing = replica.fetch("GET", "/mail/?to=bob&name=bob")

@@ -1,11 +1,13 @@
-"""Forwarded requests whose primary fails. A write starts at most once, and a page at most twice."""
+"""Forwarded requests whose primary fails. Outside of READS, a view starts at most once."""
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 
 import pytest
 
+from litefs_django.forwarding.attempt import JUST_ANSWERED
 from tests.cluster.forwarding.steps import VIEWS, Requests
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster, Serve
@@ -21,7 +23,7 @@ BEGUN: Cases = {
     "once": ("GET /once/", "charge,wait,write", 504, 1, 0),
     "writes": ("GET /writes/", "charge,wait,write", 504, 1, 0),
     "inner": ("GET /steps/", "charge_once,wait,write", 504, 1, 0),
-    "page": ("GET /steps/", "charge,wait,write", 200, 2, 1),
+    "page": ("GET /steps/", "charge,wait,write", 504, 1, 0),
 }
 # These are sent to the primary that has just failed.
 LATER: Cases = {
@@ -61,6 +63,7 @@ def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, serve
     else:
         for process in old.processes("all"):
             process.suspend()
+    time.sleep(JUST_ANSWERED)
     for case, (target, steps, *_) in LATER.items():
         for node in survivors:
             name = f"{node.name}-{case}"
@@ -78,11 +81,16 @@ def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, serve
         assert reply.status == 200 or "may or may not have been saved" in reply.text
 
 
-def test_a_page_is_sent_once_more(cluster: Cluster, serve: Serve, requests: Requests) -> None:
-    """Each start kills the worker, and gunicorn starts a new one."""
-    serve("gunicorn", django=VIEWS, READS=[])
-    reply = requests.send(cluster.replica, "page", "charge,crash", "GET /steps/").result()
-    assert (reply.status, reply.get("Retry-After"), requests.charges("page")) == (504, None, 2)
+@pytest.mark.parametrize(("reads", "starts"), [([], 1), (["/steps/"], 2)])
+def test_only_a_page_in_reads_is_sent_once_more(
+    cluster: Cluster, serve: Serve, requests: Requests, reads: list[str], starts: int
+) -> None:
+    """Each start on the primary kills the worker, and gunicorn starts a new one. The page follows another at once."""
+    serve("gunicorn", django=VIEWS, READS=reads)
+    assert cluster.replica.fetch("POST", "/who/", b"").status == 200
+    steps = "write_nothing,charge,crash"
+    reply = requests.send(cluster.replica, "page", steps, "GET /steps/").result()
+    assert (reply.status, reply.get("Retry-After"), requests.charges("page")) == (504, None, starts)
 
 
 @pytest.mark.slow
@@ -103,19 +111,19 @@ def test_a_request_kills_only_one_worker(
 
 @uvicorn_is_exhaustive
 def test_litefs_dies_under_a_live_server(start_cluster: MakeCluster, requests: Requests, server: str) -> None:
-    """The primary is fixed. The first view gets CommitOutcomeUnknown, and only the page starts again."""
+    """The primary is fixed. The first view gets CommitOutcomeUnknown, and none starts again."""
     primary, replica = start_cluster(2, bare=True, server=server, django=VIEWS, READS=[], FORWARDING_TIMEOUT=90).nodes
     cases: Cases = {
         "unknown": ("POST /steps/", "charge,wait_in_commit,write", 504, 1, 1),
         "form": ("POST /steps/", "charge,wait,write", 500, 1, 0),
-        "page": ("GET /steps/", "charge,wait,write", 200, 2, 1),
+        "page": ("GET /steps/", "charge,wait,write", 500, 1, 0),
     }
     replies = {name: requests.send(replica, name, steps, target) for name, (target, steps, *_) in cases.items()}
     primary.wait_for_line("holds ", len(cases))
     primary.kill()
     requests.gate.touch()
-    assert "<h1>Not saved</h1>" in replies["form"].result().text
-    primary.wait_for(lambda: primary.found("GET /steps/ starts again"), "the page has failed")
+    for name in ("form", "page"):
+        assert "<h1>Not saved</h1>" in replies[name].result().text
     primary.start()
     statuses = {name: reply.result().status for name, reply in replies.items()}
     found = {name: (statuses[name], requests.charges(name), primary.tags().count(name)) for name in cases}

@@ -53,7 +53,7 @@ def hop(
 def parts_of(node: Node, target: str, headers: Headers) -> SignedParts:
     host = dict(headers).get("Host", f"127.0.0.1:{node.port}")
     variables = {"SERVER_NAME": "127.0.0.1", "SERVER_PORT": str(node.port), "SCRIPT_NAME": "", "PATH": target}
-    variables["litefs_django.notes"] = str(Note.STARTS_ONCE.value)
+    variables["litefs_django.notes"] = str(Note.IS_WRITE.value)
     signed = request_headers(list(headers))
     return SignedParts(method="POST", target=target, host=host, headers=signed, variables=variables)
 

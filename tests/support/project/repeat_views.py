@@ -66,6 +66,7 @@ def run_steps(name: str, steps: str, gate: str, service: str) -> str:
         "wait": lambda: _wait(name, gate),
         "wait_in_commit": lambda: _wait_in_commit(name, gate),
         "write": lambda: Tag.objects.create(name=name),
+        "write_nothing": lambda: Tag.objects.filter(pk=0).update(name=name),
         "thread": lambda: _in_thread(Tag.objects.create, name=name),
         "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
         "freeze": lambda: os.kill(os.getpid(), signal.SIGSTOP),

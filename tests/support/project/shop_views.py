@@ -44,6 +44,11 @@ class NamesNode(MiddlewareMixin):
 
 
 def call_service(url: str, text: str) -> int:
+    if url.startswith("/"):  # a FileService
+        with open(url, "a+") as calls:
+            calls.write(f"{text}\n")
+            calls.seek(0)
+            return len(calls.readlines())
     with closing(HTTPConnection(urlsplit(url).netloc, timeout=30)) as connection:
         connection.request("POST", "/", text.encode())
         with connection.getresponse() as response:

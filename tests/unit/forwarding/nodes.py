@@ -23,7 +23,7 @@ from litefs_django.conf import site_conf
 from litefs_django.conf.settings import LiteFSSettings, Node
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import flow_runner, log, routing, sending
+from litefs_django.forwarding import attempt, flow_runner, log, routing, sending
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.running import local_caches
 from litefs_django.forwarding.wire import http_client
@@ -71,12 +71,15 @@ class Site:
         monkeypatch.setattr(flow_runner, "time", SimpleNamespace(sleep=self._sleep))
         monkeypatch.setattr(site_conf, "databases", lambda: {"default": OURS})  # other tests leave one in memory
         monkeypatch.setattr(site_conf, "get_settings", self._own_settings)
-        monkeypatch.setattr(node, "primary", self._primary)
+        monkeypatch.setattr(node, "primary", self.find_primary)
         monkeypatch.setattr(node, "is_primary", lambda: self.script[0][0] == self._this)
         monkeypatch.setattr(node, "write_obstacle", lambda: None)
         monkeypatch.setattr(http_client, "send", self._send)
         monkeypatch.setattr(sending, "has_answered", lambda url, identity, since: True)
-        monkeypatch.setattr(sending, "_changed_on_way", set())
+        monkeypatch.setattr(attempt, "changed_on_way", changed_on_way := set())
+        monkeypatch.setattr(sending, "changed_on_way", changed_on_way)
+        monkeypatch.setattr(attempt, "_answers", {})
+        monkeypatch.setattr(node, "lacks_standby", lambda: False)
         monkeypatch.setattr(routing, "_in_use", set())
         monkeypatch.setattr(local_caches, "_has_forwarded", False)
         monkeypatch.setattr(log, "_last_logged", {})
@@ -92,6 +95,15 @@ class Site:
         response = flow_runner.run_steps(handle(request, holds_thread=True), self._run_view)
         close_resources(response)
         return response
+
+    def forward_reads(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Put /reads/ into READS, and let the replicas lag, so that they forward it nevertheless."""
+        self.configure(READS=["/reads/"])
+        monkeypatch.setattr(node, "is_stalled", lambda: True)
+
+    def pause(self) -> None:
+        """Let the last response of each node become old."""
+        self.slept += attempt.JUST_ANSWERED
 
     def deliver(self, outgoing: OutgoingRequest, view: View | None = None) -> PrimaryResponse:
         """Let the target of the request handle it."""
@@ -122,7 +134,7 @@ class Site:
             self._settings[self._this] = self._get_settings()
         return self._settings[self._this]
 
-    def _primary(self) -> Node | None:
+    def find_primary(self) -> Node | None:
         name, _ = self.script[0]
         return None if name is None else self._own_settings().cluster.get(name)
 
@@ -175,6 +187,11 @@ def loses_role(site: Site, outgoing: OutgoingRequest) -> PrimaryResponse:
 
 def dies(site: Site, outgoing: OutgoingRequest) -> PrimaryResponse:
     site.deliver(outgoing)
+    raise ConnectionLost("reset") from ConnectionResetError()
+
+
+def closes_unread(site: Site, outgoing: OutgoingRequest) -> PrimaryResponse:
+    """Its server reloads, and has just closed the connection."""
     raise ConnectionLost("reset") from ConnectionResetError()
 
 

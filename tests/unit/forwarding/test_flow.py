@@ -15,6 +15,7 @@ from django.db import OperationalError
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
+from litefs_django import node
 from litefs_django.cluster.standby.received_file import ReceivedFileWriter
 from litefs_django.conf import site_conf
 from litefs_django.db import current_request
@@ -179,8 +180,10 @@ def test_second_signature_outlasts_the_queue(
     assert [hop.is_valid_at(hop.issued + 33) for hop in hops] == [False, True]
 
 
-def test_body_that_a_restarted_view_has_read_is_forwarded() -> None:
+def test_body_that_a_restarted_view_has_read_is_forwarded(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """web2 has refused a page with a large body. This node becomes the primary, and loses the role in the view."""
+    settings.LITEFS = {**settings.LITEFS, "READS": ["*"]}
+    monkeypatch.setattr(node, "is_stalled", lambda: True)
     steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
     assert isinstance(refuse(steps, forward(steps)), Sleep)
     view = find_primary(steps, "web1")

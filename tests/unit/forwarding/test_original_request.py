@@ -11,7 +11,7 @@ from django.http import HttpRequest
 from django.test import AsyncRequestFactory, override_settings
 from django.urls import get_script_prefix, set_script_prefix
 
-from litefs_django.forwarding.original_request import keep_original
+from litefs_django.forwarding.original_request import Note, keep_original
 from litefs_django.forwarding.wire.envelope import seal, unseal
 from litefs_django.forwarding.wire.signing import HOP, Hop, Signer
 
@@ -36,7 +36,7 @@ def create(kind: str, headers: list[tuple[str, str]], path: str = "/", prefix: s
 def forward(request: HttpRequest, kind: str, path: str, *added: tuple[str, str], **more: Any) -> HttpRequest:
     """Return the request as the primary sees it, whose server shows this path."""
     sender = keep_original(request)
-    parts = sender.signed_parts()
+    parts = sender.signed_parts(sender.notes)
     hop = Hop(source="a", target="b", scheme="https", client="203.0.113.7", digest="", issued=0, until=0)
     signature = SIGNER.sign(hop, parts)
     headers = [*parts.headers, (HOP, signature), *seal(SIGNER, signature, parts), *added]
@@ -118,7 +118,7 @@ def test_values_of_other_middleware(kind: str) -> None:
     assert request.COOKIES == {"a": "1"}
     original = keep_original(request)
     hop = Hop(source="a", target="b", scheme="http", client="x", digest="", issued=0, until=0)
-    parts = keep_original(create(kind, [("Host", "x"), ("Cookie", "b=2")])).signed_parts()
+    parts = keep_original(create(kind, [("Host", "x"), ("Cookie", "b=2")])).signed_parts(Note(0))
     original.restore(hop, parts)
     assert request.META["a-tracer.span"] is request.span
     assert request.COOKIES == {"b": "2"}

@@ -1,7 +1,8 @@
-"""A write starts at most once, and a page at most twice. With real nodes: tests/cluster/forwarding."""
+"""A view starts at most once, and a page in READS at most twice. With real nodes: tests/cluster/forwarding."""
 
 from __future__ import annotations
 
+import shutil
 import socket
 from contextlib import closing
 from itertools import product
@@ -15,10 +16,15 @@ from django.test import RequestFactory
 
 from litefs_django import node
 from litefs_django.db import current_request
-from litefs_django.db.backends.sqlite3.error_handling import DiskFull, StandbyMissing, raise_for_request
+from litefs_django.db.backends.sqlite3.error_handling import (
+    DiskFull,
+    StandbyMissing,
+    UnconfirmedRead,
+    raise_for_request,
+)
 from litefs_django.decorators import never_repeat, runs_on_primary
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.forwarding import error_pages, receiving, sending
+from litefs_django.forwarding import attempt, error_pages, receiving, sending
 from litefs_django.forwarding.blocking_steps import ReadBody
 from litefs_django.forwarding.error_pages import ErrorPage
 from litefs_django.forwarding.flow import handle
@@ -33,6 +39,7 @@ from tests.unit.forwarding.nodes import (
     View,
     answers,
     cannot_write,
+    closes_unread,
     dies,
     dies_behind_proxy,
     hangs,
@@ -53,13 +60,19 @@ def assert_page(response: Any, page: ErrorPage) -> None:
 
 
 @pytest.mark.parametrize("last", ["web1", "web2"], ids=["this node takes over", "another node takes over"])
-@pytest.mark.parametrize(("method", "path", "limit"), [("POST", "/", 1), ("GET", "/pay/", 1), ("GET", "/", 2)])
-def test_starts_of_a_view(site: Site, method: str, path: str, limit: int, last: str) -> None:
+@pytest.mark.parametrize(
+    ("method", "path", "limit"), [("POST", "/", 1), ("GET", "/pay/", 1), ("GET", "/", 1), ("GET", "/reads/", 2)]
+)
+def test_starts_of_a_view(
+    site: Site, monkeypatch: pytest.MonkeyPatch, method: str, path: str, limit: int, last: str
+) -> None:
     """Two primaries fail, each in any way. The visitor gets a 200 unless the view has used up its starts."""
     site.configure(WRITES=["/pay/"])
+    site.forward_reads(monkeypatch)
     for failures in product([*BEFORE_VIEW, *IN_VIEW], repeat=2):
         site.script = [("web2", failures[0]), ("web3", failures[1]), (last, answers)]
         site.ran_on.clear()
+        site.pause()
         response = site.fetch(method, path)
         lost = [failure for failure in failures if failure in IN_VIEW][:limit]
         assert len(site.ran_on) == min(len(lost) + 1, limit), failures
@@ -71,35 +84,94 @@ def test_starts_of_a_view(site: Site, method: str, path: str, limit: int, last: 
             assert_page(response, error_pages.UNKNOWN)
 
 
-@pytest.mark.parametrize(("method", "ran_on", "status"), [("POST", ["web1"], 500), ("GET", ["web1", "web2"], 200)])
-def test_this_node_loses_its_role_in_the_view(site: Site, method: str, ran_on: list[str], status: int) -> None:
+@pytest.mark.parametrize(
+    ("target", "ran_on", "status"),
+    [("POST /", ["web1"], 500), ("GET /", ["web1"], 500), ("GET /reads/", ["web1", "web2"], 200)],
+)
+def test_this_node_loses_its_role_in_the_view(site: Site, target: str, ran_on: list[str], status: int) -> None:
     def view(request: HttpRequest) -> HttpResponse:
         site.advance()
         return cannot_write(request) if site.ran_on == ["web1"] else HttpResponse()
 
     site.script = [("web1", answers), ("web2", answers)]
+    site.configure(READS=["/reads/"])
     site.view = view
-    assert (site.fetch(method).status_code, site.ran_on) == (status, ran_on)
+    assert (site.fetch(*target.split()).status_code, site.ran_on) == (status, ran_on)
 
 
 @pytest.mark.parametrize(
-    ("method", "has_successor", "status"), [("GET", True, 200), ("GET", False, 504), ("POST", True, 504)]
+    ("target", "has_successor", "status"),
+    [("GET /reads/", True, 200), ("GET /reads/", False, 504), ("GET /", True, 504), ("POST /", True, 504)],
 )
-def test_after_a_timeout_only_a_page_goes_to_a_successor(
-    site: Site, monkeypatch: pytest.MonkeyPatch, method: str, has_successor: bool, status: int
+def test_after_a_timeout_only_a_page_in_reads_goes_to_a_successor(
+    site: Site, monkeypatch: pytest.MonkeyPatch, target: str, has_successor: bool, status: int
 ) -> None:
     """On a node that is still the primary, the view may still be running."""
     monkeypatch.setattr(node, "has_successor", lambda name: has_successor)
     site.script = [("web2", hangs), ("web3" if has_successor else "web2", answers)]
-    assert site.fetch(method).status_code == status
+    site.forward_reads(monkeypatch)
+    assert site.fetch(*target.split()).status_code == status
     assert len(site.ran_on) == (2 if status == 200 else 1)
 
 
 def test_a_page_returns_to_a_silent_node_after_its_health_check(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sending, "has_answered", lambda url, identity, since: site.slept > 1)
     site.script = [("web2", dies), ("web2", answers)]
-    assert (site.fetch("GET").status_code, len(site.sent)) == (200, 2)
+    site.forward_reads(monkeypatch)
+    assert (site.fetch("GET", "/reads/").status_code, len(site.sent)) == (200, 2)
     assert site.slept > 1
+
+
+def test_only_a_page_for_a_node_that_has_just_answered_withholds_nothing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attempt, "JUST_ANSWERED", 100)
+    for method in ("GET", "GET", "POST", "GET"):
+        site.fetch(method)
+    site.pause()
+    site.fetch("GET")
+    site.script = [("web3", answers)]
+    site.fetch("GET")
+    assert [each.withholds_body for each in site.sent] == [True, False, True, False, True, True]
+
+
+def reboots(site: Site, outgoing: Any) -> PrimaryResponse:
+    site.deliver(outgoing)
+    shutil.rmtree(site.run_path / "forwarded")
+    return closes_unread(site, outgoing)
+
+
+@pytest.mark.parametrize(
+    ("script", "status", "ran_on"),
+    [
+        ([closes_unread, answers], 200, ["web2"]),
+        ([proxy_sends(502), answers], 200, ["web2"]),
+        ([closes_unread, closes_unread, answers], 200, ["web2"]),
+        ([closes_unread, refuses], 200, ["web3"]),
+        ([closes_unread] * 4, 504, []),
+        ([closes_unread, dies, answers], 504, ["web2"]),
+        ([dies, answers], 504, ["web2"]),
+        ([dies_behind_proxy, answers], 504, ["web2"]),
+        ([dies, refuses], 504, ["web2"]),
+        ([dies, is_down], 504, ["web2"]),
+        ([dies, is_overloaded], 504, ["web2"]),
+        ([hangs], 504, ["web2"]),
+        ([reboots, answers], 504, ["web2"]),
+        ([reboots, refuses], 504, ["web2"]),
+    ],
+)
+def test_the_primary_decides_if_a_page_has_begun(
+    site: Site, monkeypatch: pytest.MonkeyPatch, script: list[Answer], status: int, ran_on: list[str]
+) -> None:
+    """The page is sent directly, and its connection breaks. web3 would take it."""
+    monkeypatch.setattr(attempt, "JUST_ANSWERED", 100)
+    site.fetch("GET")
+    site.ran_on.clear()
+    site.script = [*(("web2", answer) for answer in script), ("web3", answers)]
+    site.view = lambda request: HttpResponse(repr([name for name in request.META if "litefs" in name]))
+    response: Any = site.fetch("GET")
+    assert (response.status_code, response.has_header("Retry-After"), site.ran_on) == (status, False, ran_on)
+    assert status == 504 or response.getvalue() == b"[]"
 
 
 @pytest.mark.parametrize(("is_early", "status"), [(True, 200), (False, 504)])
@@ -119,10 +191,11 @@ def test_the_first_answer_reaches_the_visitor(site: Site, method: str, answer: A
 
 
 @pytest.mark.parametrize("answer", [is_down, refuses])
-def test_no_page_invites_a_retry_after_a_silence(site: Site, answer: Answer) -> None:
+def test_no_page_invites_a_retry_after_a_silence(site: Site, monkeypatch: pytest.MonkeyPatch, answer: Answer) -> None:
+    site.forward_reads(monkeypatch)
     site.configure(FORWARDING_TIMEOUT=0.1)
     site.script = [("web2", dies), ("web3", answer)]
-    assert_page(site.fetch("GET", Cookie="sessionid=a"), error_pages.UNKNOWN)
+    assert_page(site.fetch("GET", "/reads/", Cookie="sessionid=a"), error_pages.UNKNOWN)
 
 
 @pytest.mark.parametrize(
@@ -131,16 +204,16 @@ def test_no_page_invites_a_retry_after_a_silence(site: Site, answer: Answer) -> 
         ("POST", "/", b"text", b"text", "4"),
         ("POST", "/", b"", b" ", "0"),
         ("GET", "/pay/", b"", b" ", None),
-        ("GET", "/", b"", b"", None),
+        ("GET", "/", b"", b" ", None),
     ],
 )
-def test_each_write_has_a_body_to_withhold(
+def test_each_request_has_a_body_to_withhold(
     site: Site, method: str, path: str, body: bytes, sent: bytes, length: str | None
 ) -> None:
     """The view does not see the padding, also if the request was sent to another node first."""
 
     def record(site: Site, outgoing: Any) -> PrimaryResponse:
-        assert (b"".join(outgoing.body.chunks()), outgoing.withholds_body) == (sent, bool(sent))
+        assert (b"".join(outgoing.body.chunks()), outgoing.withholds_body) == (sent, True)
         return site.deliver(outgoing)
 
     site.configure(WRITES=["/pay/"])
@@ -151,7 +224,7 @@ def test_each_write_has_a_body_to_withhold(
 
 
 def test_nothing_is_withheld_from_uwsgi(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sending, "IS_UWSGI", True)
+    monkeypatch.setattr(attempt, "IS_UWSGI", True)
     assert site.fetch("POST").status_code == 200
     assert [(each.withholds_body, each.body.length) for each in site.sent] == [(False, 0)]
 
@@ -227,6 +300,20 @@ def test_a_known_obstacle_keeps_a_write_from_starting(
     assert (site.fetch("POST").status_code, site.ran_on) == (200, [primary, primary])
 
 
+@pytest.mark.parametrize("primary", ["web1", "web2"])
+def test_a_commit_without_a_standby_keeps_pages_from_starting(
+    site: Site, monkeypatch: pytest.MonkeyPatch, primary: str
+) -> None:
+    site.forward_reads(monkeypatch)
+    site.script = [(primary, answers)]
+    monkeypatch.setattr(node, "lacks_standby", lambda: True)
+    monkeypatch.setattr(node, "has_unconfirmed_commit", lambda: site.slept < 1.5 * TIMEOUT)
+    assert_page(site.fetch("GET"), error_pages.NO_PRIMARY)
+    assert not site.ran_on
+    assert (site.fetch("GET", "/reads/").status_code, site.slept) == (200, pytest.approx(TIMEOUT, abs=1))
+    assert (site.fetch("GET").status_code, site.ran_on) == (200, [primary, primary])
+
+
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_no_view_starts_while_the_supervisor_restarts_litefs(site: Site, method: str) -> None:
     """LiteFS reports that it is the primary before the supervisor lets connections use it."""
@@ -283,6 +370,13 @@ def saves_a_part(request: HttpRequest) -> HttpResponse:
     return cannot_write(request)
 
 
+def reads_unconfirmed(request: HttpRequest) -> HttpResponse:
+    error = OperationalError("The last change may be lost.")
+    error.__cause__ = UnconfirmedRead("The last change may be lost.")
+    raise_for_request(error, "default")
+    raise AssertionError
+
+
 def has_unknown_commit(request: HttpRequest) -> HttpResponse:
     error = CommitOutcomeUnknown("The commit may have succeeded.", "default")
     current_request.record_unknown_commit(error)
@@ -293,6 +387,9 @@ def has_unknown_commit(request: HttpRequest) -> HttpResponse:
     ("method", "view", "page"),
     [
         ("POST", cannot_write, error_pages.INTERRUPTED),
+        ("GET", cannot_write, error_pages.INTERRUPTED),
+        ("POST", reads_unconfirmed, error_pages.UNKNOWN),
+        ("GET", reads_unconfirmed, error_pages.UNKNOWN),
         ("POST", fills_disk, error_pages.INTERRUPTED_BY_DISK),
         ("GET", fills_disk, error_pages.INTERRUPTED_BY_DISK),
         ("POST", saves_a_part, error_pages.PARTLY_SAVED),

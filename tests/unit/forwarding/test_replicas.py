@@ -1,4 +1,4 @@
-"""The requests that a replica answers itself: files, READS, and pages in an outage."""
+"""The requests that a replica answers itself: files and READS, also in an outage."""
 
 from __future__ import annotations
 
@@ -133,15 +133,30 @@ def test_a_stalled_replica_serves_no_upload(site: Site, monkeypatch: pytest.Monk
     assert site.ran_on == ["web2", "web1"]
 
 
-def test_a_page_waits_for_a_primary_before_it_runs_here(site: Site) -> None:
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize("seconds", [0.1, TIMEOUT], ids=["failover", "outage"])
+def test_a_node_without_a_primary_serves_only_static_files(
+    site: Site, monkeypatch: pytest.MonkeyPatch, seconds: float
+) -> None:
+    """A link may have been revoked, and an upload deleted. Each such request waits before its 503."""
     site.script = [(None, is_down)]
-    assert (site.fetch("GET").status_code, site.ran_on) == (200, ["web1"])
-    assert site.slept == pytest.approx(TIMEOUT, abs=1)
+    monkeypatch.setattr(node, "seconds_without_primary", lambda: seconds)
+    assert (site.fetch("GET", "/static/a.css").status_code, site.ran_on, site.slept) == (200, ["web1"], 0)
+    for number, url in enumerate(["/", "/media/a.png"], 1):
+        assert_page(site.fetch("GET", url), error_pages.NO_PRIMARY)
+        assert site.slept == pytest.approx(number * TIMEOUT, abs=1)
+    assert site.ran_on == ["web1"]
 
 
-@pytest.fixture(params=[[], ["*"]], ids=["default", "READS"])
-def _outage(site: Site, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
-    site.configure(READS=request.param)
+def test_a_page_in_an_outage_gets_the_next_primary(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node, "seconds_without_primary", lambda: TIMEOUT)
+    monkeypatch.setattr(node, "primary", lambda: site.find_primary() if site.slept > 1 else None)
+    assert (site.fetch("GET").status_code, site.ran_on) == (200, ["web2"])
+
+
+@pytest.fixture
+def _outage(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.configure(READS=["*"], WRITES=["/pay/"])
     site.script = [(None, is_down)]
     monkeypatch.setattr(node, "seconds_without_primary", lambda: TIMEOUT)
 
@@ -159,9 +174,9 @@ def test_an_outage_shows_what_anybody_may_see(site: Site) -> None:
 def test_an_outage_runs_no_view_for_a_login_or_a_write(site: Site) -> None:
     assert_page(site.fetch("GET", Cookie="sessionid=a"), error_pages.NO_PRIMARY)
     assert_page(site.fetch("GET", Authorization="Token a"), error_pages.NO_PRIMARY)
-    assert site.slept == 0
     assert_page(site.fetch("POST"), error_pages.NOT_AVAILABLE)
-    assert site.slept == pytest.approx(TIMEOUT, abs=1)
+    assert_page(site.fetch("GET", "/pay/"), error_pages.NOT_AVAILABLE)
+    assert site.slept == pytest.approx(4 * TIMEOUT, abs=2)
     assert not site.ran_on
 
 

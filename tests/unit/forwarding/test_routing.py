@@ -18,7 +18,7 @@ from litefs_django.forwarding import routing
 from litefs_django.forwarding.routing import Route
 
 PAGE = Route()
-WRITE = Route(starts_once=True)
+WRITE = Route(is_write=True)
 READ = Route(may_run_on_replica=True)
 
 

@@ -15,7 +15,6 @@ from litefs_django.forwarding import waiting
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.forwarding.wire import slow_responses
 from litefs_django.forwarding.wire.slow_responses import OldPrimaryTimeout
-from tests.support.machine import unresponsive_url, wait_until
 from tests.unit.forwarding.nodes import Site
 
 
@@ -73,7 +72,7 @@ def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch
     has_successor = [True, False, True, True]
     monkeypatch.setattr(node, "has_successor", lambda name: has_successor.pop(0))
     monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: False)
-    is_over = OldPrimaryTimeout("web2", "http://web2", None, can_repeat=False)
+    is_over = OldPrimaryTimeout("web2", "http://web2", None)
     found = []
     while has_successor:
         found.append(is_over())
@@ -81,37 +80,12 @@ def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch
     assert found == [False, False, False, True]
 
 
-@pytest.mark.parametrize("has_reacted", [False, True])
-def test_a_silent_former_primary_has_less_time(monkeypatch: pytest.MonkeyPatch, has_reacted: bool) -> None:
-    monkeypatch.setattr(slow_responses, "SILENT_PRIMARY_TIMEOUT", 0)
-    monkeypatch.setattr(node, "has_successor", lambda name: True)
-    monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: has_reacted)
-    assert OldPrimaryTimeout("web2", "http://web2", None, can_repeat=True)() is not has_reacted
-
-
-@pytest.mark.parametrize(("is_silent", "gives_up"), [(False, False), (True, True)])
-def test_a_page_counts_the_silence_from_before_the_failover(
-    monkeypatch: pytest.MonkeyPatch, is_silent: bool, gives_up: bool
-) -> None:
-    monkeypatch.setattr(slow_responses, "SILENT_PRIMARY_TIMEOUT", 0.05)
-    monkeypatch.setattr(node, "is_primary_silent", lambda: is_silent)
-    monkeypatch.setattr(node, "has_outage", lambda: False)
-    monkeypatch.setattr(node, "has_successor", lambda name: False)
-    with unresponsive_url() as url:
-        is_over = OldPrimaryTimeout("web2", url, None, can_repeat=True)
-        assert not is_over()
-        if is_silent:
-            wait_until(lambda: slow_responses._get_probe(url).asked_at + 0.05 < time.monotonic(), "it is silent")
-        monkeypatch.setattr(node, "has_successor", lambda name: True)
-        assert is_over() is gives_up
-
-
 def test_a_former_primary_may_finish_while_it_reacts(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     monkeypatch.setattr(node, "has_successor", lambda name: True)
     monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: now <= 100)
-    is_over = OldPrimaryTimeout("web2", "http://web2", None, can_repeat=True)
+    is_over = OldPrimaryTimeout("web2", "http://web2", None)
     while not is_over():
         now += 1
     assert now == 100 + slow_responses.OLD_PRIMARY_TIMEOUT

@@ -31,7 +31,7 @@ def test_the_primary_becomes_the_leader(cluster: SimulatedCluster) -> None:
     primary, other = followers(cluster)
     cluster.use_lease(primary)
     cluster.run_until(lambda: cluster.leader() == primary, timeout=1.5)
-    cluster.run_until(lambda: not cluster.nodes[other].is_holder_silent, timeout=0.5)
+    cluster.run_until(lambda: cluster.nodes[other].raft_leader == primary, timeout=0.5)
 
 
 def test_a_renewal_needs_two_messages_to_each_follower(cluster: SimulatedCluster) -> None:

@@ -105,6 +105,7 @@ def test_a_write_at_the_start_is_skipped_in_an_outage(
     site: Site, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node, "seconds_without_primary", lambda: TIMEOUT)
+    site.configure(READS=["*"])
     site.script = [(None, is_down)]
     server.started.connect(write)
     assert (server.serve(), site.ran_on, server.events) == (200, ["web1"], ["started", "finished"])
