@@ -30,8 +30,8 @@ _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 class Kind(IntEnum):
     """The kinds of running requests. A request can be of several."""
 
-    PAGE = 0  # it can start again
-    WRITE = 1  # it starts only once
+    PAGE = 0  # it probably only reads, and may never end
+    WRITE = 1  # it needs the role until its end
     PARTLY_SAVED = 2  # it has committed, and may have more to commit, such as its session
     TASK = 3  # no request, but a task of a worker (unfinished_tasks.py)
     JOB = 4  # a command under litefs_on_primary

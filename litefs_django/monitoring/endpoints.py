@@ -86,7 +86,7 @@ def _run_check(request: HttpRequest, name: str) -> HttpResponse:
     settings = site_conf.get_settings()
     max_lag = _read_lag(request, _CHECKS[name])
     if name == "serving":  # "readiness" for the public, without names or reasons
-        # In an outage, this node answers no visitor who is logged in. It may be the only one that is cut off.
+        # In an outage, this node answers at most some pages in READS. It may be the only one that is cut off.
         is_ready = health_checks.is_ready(settings, max_lag) and not node.has_outage()
         return JsonResponse({"serving": is_ready}, status=200 if is_ready else 503)
     if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240

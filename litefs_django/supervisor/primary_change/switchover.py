@@ -114,7 +114,7 @@ class Switchover:
             self._change_role(node_id, gate)
 
     def _let_views_finish(self, gate: Gate) -> None:
-        """Hold new views back, and wait for the running ones: first the writes, which cannot start again."""
+        """Hold new views back, and wait for the running ones: first the writes, which need the role to finish."""
         gate.hold_back(Kind.WRITE)
         deadline = time.monotonic() + self.timeouts.writes
         self._wait_for_writes(gate, self.timeouts.writes)
