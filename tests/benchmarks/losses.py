@@ -1,8 +1,8 @@
 """The responses that visitors get when the primary's machine fails, and whether they are true.
 
 Three nodes run the workers of a deploy, with default settings. On each, eight visitors write about once a second, with
-a single statement or in atomic(), and eight request pages that each read for 0.2 s. Each write first calls a mock
-service, as a payment would. The failed machine returns once writes through both others succeed, so it cannot
+a single statement or in atomic(), and a third of the time in a GET request. Eight request pages that each read for
+0.2 s. Each write first calls a mock service, as a payment would. The failed machine returns once writes through both others succeed, so it cannot
 hide what they lack.
 
 The table counts the requests through those two survivors, from the failure until all three nodes work again. `Wrong`
@@ -24,6 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +112,7 @@ class Writers(Traffic):
     def _repeat(self, endpoint: Endpoint, steps: Sequence[Step]) -> None:
         visitor = self.new_visitor()
         while not self.stopping.wait(random.uniform(0, PAUSE)):
-            write = random.choice([visitor.tag, visitor.write])(endpoint)
+            write = random.choice([visitor.tag, visitor.write, partial(visitor.write, method="GET")])(endpoint)
             self.visits.append(write)
             if write.outcome is Outcome.UNKNOWN:
                 # It may still be applied, after a later write of this visitor.

@@ -1,8 +1,9 @@
-"""Requests per second of this version and of the last released one.
+"""Requests per second of this version, and of the one whose queries did not wait for the standby.
 
-Each side has three nodes with Raft and gunicorn. Four clients load one side at a time, in LITEFS_BENCH_ROUNDS turns of
-half a second. A page makes ten small queries. The ratio is the median of the rounds, with their quartiles. This
-version has all pages in READS, because the last one ran them on replicas. `hop` measures the default.
+Each side has three nodes with Raft and this package's WSGI worker. Four clients load one side at a time, in
+LITEFS_BENCH_ROUNDS turns of half a second. A page makes twenty small queries. Beside *few* writes, one more client
+writes ten times a second. Beside *all*, eight write without a pause. The ratio is the median of the rounds, with their
+quartiles. LITEFS_BENCH_SYNC_MS makes each sync take that long. Arguments select parts.
 """
 
 from __future__ import annotations
@@ -13,45 +14,78 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from statistics import median, quantiles
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.benchmarks.sides import running
-from tests.released import LAST
+from tests.benchmarks.slow_syncs import slow_down_syncs
 from tests.support.node import Node
 from tests.support.visitor import Visitor
 
+EARLIER = "b776dae9"
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "40"))
+SYNC = float(os.environ.get("LITEFS_BENCH_SYNC_MS", "0")) / 1000
 TURN = 0.5  # seconds
 CLIENTS = 4
-TARGET = 0.95
 
 # Gets a visitor, the primary and a replica, and returns the status.
 Request = Callable[[Visitor, Node, Node], int | None]
 
 
-def _write_and_read(visitor: Visitor, primary: Node, replica: Node) -> int:
-    assert visitor.tag(replica).status == 200
-    return visitor.get(replica, "/page/").status
+class Load(NamedTuple):
+    """The requests that count, and the `writers` beside them, each of which pauses for `pause` seconds."""
+
+    request: Request
+    clients: int = CLIENTS
+    writers: int = 0
+    pause: float = 0.0
+    target: float = 0.95
 
 
-REQUESTS: dict[str, Request] = {
-    "single write": lambda visitor, primary, replica: visitor.tag(primary).status,
-    "write in atomic()": lambda visitor, primary, replica: visitor.write(primary).status,
-    "page, primary": lambda visitor, primary, replica: visitor.get(primary, "/page/").status,
-    "page, replica": lambda visitor, primary, replica: visitor.get(replica, "/page/").status,
-    "page in atomic(), replica": lambda visitor, primary, replica: visitor.get(replica, "/atomic/").status,
-    "write and page, replica": _write_and_read,
+def _write(visitor: Visitor, primary: Node, replica: Node) -> int | None:
+    return visitor.tag(primary).status
+
+
+def _read_and_write(visitor: Visitor, primary: Node, replica: Node) -> int | None:
+    return visitor.write(primary, "read-first").status
+
+
+def _page(visitor: Visitor, primary: Node, replica: Node) -> int:
+    return visitor.get(primary, "/long/").status
+
+
+def _forwarded_page(visitor: Visitor, primary: Node, replica: Node) -> int:
+    return visitor.get(replica, "/long/").status
+
+
+LOADS = {
+    "forms": {
+        "single write": Load(_write),
+        "write in atomic()": Load(lambda visitor, primary, replica: visitor.write(primary).status),
+        "read and write in atomic()": Load(_read_and_write),
+        "the same, one client": Load(_read_and_write, clients=1),
+    },
+    "pages": {
+        "page, primary": Load(_page),
+        "page, replica": Load(_forwarded_page),
+        "page in READS, replica": Load(lambda visitor, primary, replica: visitor.get(replica, "/reads/").status),
+        "page beside few writes": Load(_forwarded_page, writers=1, pause=0.1),
+        "page beside all writes": Load(_forwarded_page, writers=8, target=1 / 1.5),
+    },
 }
+SELECTABLE_PARTS = list(LOADS)
 
 
-def run() -> list[dict[str, Any]]:
-    options: dict[str, Any] = {"server": "gunicorn", "django": {"ROOT_URLCONF": "tests.benchmarks.versions_urls"}}
+def run(*parts: str) -> list[dict[str, Any]]:
+    slow_down_syncs(SYNC)
+    django = {"ROOT_URLCONF": "tests.benchmarks.versions_urls"}
+    options: dict[str, Any] = {"server": "wsgi", "server_options": ["--threads=16"], "django": django}
     figures = []
-    with running(release=LAST, **options) as old, running(READS=["*"], **options) as new:
+    with running(release=EARLIER, READS=["/reads/"], **options) as old, running(READS=["/reads/"], **options) as new:
         sides = {"old": (old.primary, old.standby), "new": (new.primary, new.standby)}
         assert len({Visitor().get(primary, "/page/").json["package"] for primary, _ in sides.values()}) == 2
-        for name, request in REQUESTS.items():
-            figures.append({"request": name, "target": TARGET, **_compare(partial(_measure, request), sides)})
+        for part in parts or LOADS:
+            for name, load in LOADS[part].items():
+                figures.append({"request": name, "target": load.target, **_compare(partial(_measure, load), sides)})
     return figures
 
 
@@ -64,23 +98,28 @@ def _compare(measure: Callable[[Node, Node], float], sides: dict[str, tuple[Node
     return {**{side: median(rates[side]) for side in sides}, "ratios": quantiles(ratios)}
 
 
-def _measure(request: Request, primary: Node, replica: Node) -> float:
+def _measure(load: Load, primary: Node, replica: Node) -> float:
     began = time.monotonic()
 
-    def send(visitor: Visitor) -> int:
+    def send(request: Request, pause: float = 0.0) -> int:
+        visitor = Visitor()
         count = 0
         while time.monotonic() < began + TURN:
             assert request(visitor, primary, replica) == 200
             count += 1
+            time.sleep(pause)
         return count
 
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        total = sum(pool.map(send, [Visitor() for _ in range(CLIENTS)]))
-    return total / (time.monotonic() - began)
+    with ThreadPoolExecutor(load.clients + load.writers) as pool:
+        writers = [pool.submit(send, _write, load.pause) for _ in range(load.writers)]
+        total = sum(pool.map(send, [load.request] * load.clients))
+        seconds = time.monotonic() - began
+    assert all(writer.result() for writer in writers)
+    return total / seconds
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["request", LAST, "this version", "ratio", "quartiles", "target"]]
+    lines = [["request", EARLIER, "this version", "ratio", "quartiles", "target"]]
     for row in figures:
         low, ratio, high = (f"{each:.2f}" for each in row["ratios"])
         rates = f"{row['old']:.0f}", f"{row['new']:.0f}"

@@ -24,10 +24,8 @@ from tests.support.visitor import Outcome, Visit, now
 
 T = TypeVar("T")
 
-# Some visitors write with GET. Without this, such a view could start twice.
-WRITES = ["/visit/*"]
 # The options of a cluster for all faults.
-HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128, "WRITES": WRITES}
+HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128}
 THREADS = 8  # of a server, at most
 TRANSACTIONS = ("autocommit", "atomic", "read-first", "savepoints")  # of project/visits.py
 # Seconds.

@@ -27,7 +27,6 @@ from typing import TextIO
 from tests.faults.false_health import WRITE_TIMEOUT
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
-from tests.faults.rounds import WRITES
 from tests.faults.soaking.audit import check_restore, check_restored_files
 from tests.faults.soaking.ledgers import SIZES, Ledgers
 from tests.faults.soaking.planned_round import PlannedRound
@@ -93,7 +92,8 @@ class Soak:
                 SYNCHRONOUS_MODE=not options.asynchronous,
                 BACKUP=backup.as_uri(),
                 READS=["*"] if options.reads else [],
-                WRITES=WRITES,
+                # Some visitors write with GET. In READS, such a view could start twice.
+                WRITES=["/visit/*"] if options.reads else [],
                 network=True,
                 clocks=True,
                 disks=DISK,

@@ -109,7 +109,8 @@ def test_cut_off_nodes_and_a_worker_behave_like_one_machine(
     make_cluster: MakeCluster, tmp_path: Path, server: str, seed: int, roles: list[str]
 ) -> None:
     mails, plain_mails = FileService(tmp_path / "mails"), FileService(tmp_path / "plain-mails")
-    cluster = make_cluster(server=server, network=True, django=SETTINGS, READS=[], FORWARDING_TIMEOUT=5)
+    django = SETTINGS | {"ALLOWED_HOSTS": ["*"]}
+    cluster = make_cluster(server=server, network=True, django=django, READS=[], FORWARDING_TIMEOUT=5)
     cluster.start("--on-primary", shlex.join(python(WORKER, mails.url)))
     cluster.wait_voting()
     with one_machine(server, cluster.primary, tmp_path, python(WORKER, plain_mails.url)) as machine:
