@@ -1,7 +1,10 @@
 """Runs a cron job on one node. Cron starts `litefs_on_primary` on each node, and each of them waits here.
 
-The primary claims the run (jobs/cron_claims.py), and starts it. A replica waits until it sees that claim, because the
-primary may have died, and the replica may become the next one.
+The primary claims the run (jobs/cron_claims.py), and starts it. A replica waits until the job has started, because
+the primary may fail before, and the replica may become the next one.
+
+A node that loses the role between its claim and the start gives the claim back. It cannot write any more, so it records
+that in a file (ipc/unstarted_jobs.py). The waiting nodes ask its supervisor, and the next primary replaces the claim.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError
@@ -28,11 +32,14 @@ from litefs_django.conf.own_litefs import is_own_litefs
 from litefs_django.conf.required import require_settings
 from litefs_django.db.confirmed_reads import confirmed_reads
 from litefs_django.health.status.results import NodeStatus
-from litefs_django.jobs.cron_claims import MAX_WAIT, JobRun
+from litefs_django.jobs.cron_claims import MAX_WAIT, Claim, JobRun
 from litefs_django.jobs.cron_timer import Timer
 from litefs_django.litefs.mount import NAMESPACE_HINT, LiteFSMount
 from litefs_django.system.errors import SupervisorError
 from litefs_django.system.formatting import as_sentence
+
+if TYPE_CHECKING:
+    from litefs_django.ipc.unstarted_jobs import UnstartedJob
 
 # Seconds.
 _INTERVAL = 0.2
@@ -52,7 +59,7 @@ def run_on_primary(
 ) -> None:
     """Run a management command if this node is responsible. Raise CommandError if it may have run on no node.
 
-    `is_own_process` is True if this process was started for the job. `log` gets the outcome if another node has claimed
+    `is_own_process` is True if this process was started for the job. `log` gets the outcome if another node has started
     the run, and `report` gets each reason for waiting.
     """
     name, *arguments = command
@@ -148,15 +155,16 @@ class _LastStart:
     """The time at which this node has last started a job, as the mtime of a file in RUN_PATH."""
 
     def __init__(self, run_path: Path, job: str, due: float) -> None:
-        # With the dot, litefs_run does not take the file for one of its own, which it would keep from being deleted.
-        self._path = run_path / f".job-{job}"
+        from litefs_django.ipc.unstarted_jobs import JOB_FILE_PREFIX  # needs Linux
+
+        self._path = run_path / f"{JOB_FILE_PREFIX}{job}"
         self.previous = self._read()
         self._own: float | None = None
         with suppress(OSError):  # a stopped node may have no RUN_PATH
             self._path.touch()
             os.utime(self._path, (due, due))
             self._own = self._read()
-        for path in run_path.glob(".job-*"):
+        for path in run_path.glob(f"{JOB_FILE_PREFIX}*"):  # also the claims that were given back
             with suppress(OSError):  # another job has just deleted it
                 if path.stat().st_mtime < due - 2 * MAX_WAIT:
                     path.unlink()
@@ -187,6 +195,12 @@ def _starts_jobs(primary: str) -> bool:
         return False
 
 
+def _ask_claimant(claim: Claim) -> str:
+    """Return the ClaimState of another node's claim. Raise SupervisorError if that node does not answer."""
+    peers = peers_from_settings(site_conf.get_settings())
+    return str(ask_node(peers, claim.node, "job_claim", timeout=_ANSWER_TIMEOUT, token=claim.token))
+
+
 class JobStart:
     """The wait of one start of `command` on this node. `due` is a Unix time.
 
@@ -210,6 +224,8 @@ class JobStart:
         )
         can_role_move = is_own_litefs(settings) or (bool(cluster.others) and not settings.has_fixed_primary)
         self._needs_claim = can_role_move and bool(aliases)
+        self._unstarted: UnstartedJob | None = None  # while this node has a claim that it can give back
+        self._given_back: set[Claim] = set()  # by other nodes
         self._began = time.monotonic()
         self._primary: str | None = None  # the working primary that this replica follows
         self._primary_since = self._began
@@ -222,6 +238,12 @@ class JobStart:
 
         Return False if another node is responsible. Raise CommandError if the job may have run on no node.
         """
+        try:
+            return self._wait(running, report, timer)
+        finally:
+            self._release_claim()
+
+    def _wait(self, running: ExitStack, report: Callable[[str], None], timer: Timer | None) -> bool:
         reported = ""
         while (state := self._look(running, timer)) is _State.UNDECIDED:
             if self._is_over() or (timer and timer.is_next_due()):
@@ -255,6 +277,8 @@ class JobStart:
         require_settings()  # the node may have been upgraded meanwhile
         status = node.status()
         assert status is not None
+        if not status.is_primary:
+            self._release_claim()
         if status.error:
             if NAMESPACE_HINT in status.error:  # waiting would not help
                 raise self._error(status.error)
@@ -265,21 +289,66 @@ class JobStart:
             return self._wait_without_primary(as_sentence(error))
 
     def _look_as_primary(self, running: ExitStack) -> _State:
+        if state := self._look_at_claims(is_primary=True):
+            return state
         with ExitStack() as attempt:
             if not attempt.enter_context(self._counted()):
                 return self._wait_without_primary("the primary is changing.")
-            if self._uses_claims() and not self._run.claim():
-                self.claimant = self._run.find_claimant()
-                return _State.NOT_MINE
-            # A commit also succeeds if the next primary has it. That one leaves the run to this node, which reports it.
+            if self._uses_claims() and not self._claim():
+                return self._wait_without_primary("another node has claimed it.")
+            # A commit also succeeds if the next primary has it. The next look then gives the claim back.
             if not node.is_primary():
                 return self._wait_without_primary("this node has lost the primary role.")
+            if self._unstarted:
+                try:
+                    self._unstarted.record_start()
+                except OSError as error:
+                    raise self._error(f"cannot record its start: {error}.") from error
             running.enter_context(attempt.pop_all())
         return _State.MINE
 
+    def _claim(self) -> bool:
+        from litefs_django.ipc.unstarted_jobs import UnstartedJob  # needs Linux
+
+        settings = site_conf.get_settings()
+        # A site's own LiteFS has no supervisor that the other nodes could ask.
+        if self._unstarted is None and not is_own_litefs(settings):
+            with suppress(OSError):  # the run matters more than the chance to give it back
+                self._unstarted = UnstartedJob(settings.run_path)
+        return self._run.claim(self._unstarted.token if self._unstarted else None, self._given_back)
+
+    def _release_claim(self) -> None:
+        """Give this node's claim back, unless the job starts. If the role returns, the node needs a new claim."""
+        if self._unstarted:
+            self._unstarted.close()
+            self._unstarted = None
+
+    def _look_at_claims(self, *, is_primary: bool) -> _State | None:
+        """Return None if no other node has a claim of this run, or if all were given back."""
+        from litefs_django.ipc.unstarted_jobs import ClaimState  # needs Linux
+
+        if not self._needs_claim:
+            return None
+        obstacle = ""
+        for claim in self._run.find_claims() - self._given_back:
+            try:
+                state = ClaimState(_ask_claimant(claim)) if claim.token else ClaimState.USED
+            except SupervisorError:  # it may only be cut off
+                obstacle = f"{claim.node!r} has claimed it and may have started it, but does not answer."
+                continue
+            if state is ClaimState.USED:
+                self.claimant = claim.node if is_primary else None
+                return _State.NOT_MINE
+            if state is ClaimState.GIVEN_BACK:
+                self._given_back.add(claim)
+                self._has_seen_change = True
+            else:
+                obstacle = f"{claim.node!r} has claimed it, but not started it."
+        return self._wait_without_primary(obstacle) if obstacle else None
+
     def _look_as_replica(self, status: NodeStatus) -> _State:
-        if self._needs_claim and self._run.find_claimant():
-            return _State.NOT_MINE
+        if state := self._look_at_claims(is_primary=False):
+            return state
         primary = node.primary()
         if primary is None:
             return self._wait_without_primary("no primary is known.")

@@ -26,7 +26,7 @@ from litefs_django.conf.directories import free_space
 from litefs_django.health import interrupted_tasks
 from litefs_django.health.disk import wanted_space
 from litefs_django.health.supervisor_status import SupervisorStatus
-from litefs_django.ipc import overload
+from litefs_django.ipc import overload, unstarted_jobs
 from litefs_django.ipc.log_format import AS_EVENT
 from litefs_django.litefs.transaction_files import last_write_time
 from litefs_django.supervisor.primary_change.coordinator import SwitchoverCoordinator
@@ -83,6 +83,7 @@ class ControlRequests:
             "reload": lambda request, report: self.app.request_reload(),
             "commands": lambda request, report: self.primary_commands.are_running,
             "starts_jobs": lambda request, report: self.switchovers.starts_jobs(),
+            "job_claim": lambda request, report: unstarted_jobs.find_state(self.config.run_path, str(request["token"])),
             "members": self.litefs.lease.change_members,
             "accept_data_loss": self._accept_data_loss,
         }

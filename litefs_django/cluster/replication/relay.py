@@ -64,6 +64,7 @@ CONTROL_REQUESTS = {
     "accept_data_loss",
     "check",
     "commands",
+    "job_claim",
     "keep_role",
     "leaving",
     "promote",

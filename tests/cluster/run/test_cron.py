@@ -22,6 +22,22 @@ while not (directory / "end").exists():
 Tag.objects.get_or_create(name="billed")
 """
 ASK = "from litefs_django.jobs.cron import _starts_jobs as ask; print(ask({!r}), ask({!r}))"
+# It runs a job, and pauses between the claim and the start until the file `continue` exists.
+SLOW_START = """
+import pathlib, time
+from django.core.management import call_command
+from litefs_django.jobs.cron_claims import JobRun
+directory = pathlib.Path({!r})
+claim = JobRun.claim
+def claim_and_pause(*arguments):
+    is_claimed = claim(*arguments)
+    (directory / "claimed").touch()
+    while not (directory / "continue").exists():
+        time.sleep(0.02)
+    return is_claimed
+JobRun.claim = claim_and_pause
+call_command(*{!r})
+"""
 
 
 def job(directory: Path) -> list[str]:
@@ -51,6 +67,31 @@ def test_a_switchover_lets_a_job_finish_and_starts_it_no_more(cluster: Cluster, 
     # A second start on one node is a second run.
     new.succeed(*job(tmp_path))
     assert (tmp_path / "starts").read_text() == "xx"
+
+
+@pytest.mark.slow
+def test_a_node_that_loses_the_role_gives_its_claim_back(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(tables=True)
+    old, others = cluster.primary, cluster.replicas
+    (tmp_path / "end").touch()
+    slow_start = SLOW_START.format(str(tmp_path), job(tmp_path))
+    with ThreadPoolExecutor() as pool:
+        try:
+            runs = [pool.submit(old.succeed, "shell", "--no-imports", "--command", slow_start)]
+            cluster.wait_for((tmp_path / "claimed").exists, "the run is claimed")
+            runs += [pool.submit(node.succeed, *job(tmp_path)) for node in others]
+            with old.paused("all"):
+                cluster.wait_primary(others)
+            new = cluster.wait_settled()
+            assert not (tmp_path / "starts").exists()
+        finally:
+            (tmp_path / "continue").touch()
+        for run in runs:
+            run.result()
+    assert new is not old
+    assert (tmp_path / "starts").read_text() == "x"
+    assert new.tags() == ["billed"]
+    assert new.query("SELECT node FROM litefs_job_claims") == [[new.name]]
 
 
 @pytest.mark.exhaustive

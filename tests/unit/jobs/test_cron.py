@@ -14,8 +14,10 @@ from django.db import OperationalError
 
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.health.status.results import NodeStatus
+from litefs_django.ipc.unstarted_jobs import ClaimState, find_state
 from litefs_django.jobs import cron, cron_timer
 from litefs_django.jobs.cron import JobStart
+from litefs_django.jobs.cron_claims import Claim
 from litefs_django.jobs.cron_timer import Timer
 from litefs_django.system.errors import SupervisorError
 
@@ -38,7 +40,7 @@ class Site:
         self.is_held_back: Callable[[float], bool] = lambda now: False
         self.ask_primary = Mock(side_effect=lambda *arguments, timeout: not self.is_held_back(self.now))
         self.run = Mock(node="web2", alias="default")
-        self.run.find_claimant.return_value = None
+        self.run.find_claims.return_value = set()
         self.tables = ["auth_user"]
         self.settings = Mock(run_path=run_path, has_fixed_primary=False)
         fakes = {
@@ -85,7 +87,7 @@ def test_the_next_primary_starts_the_job(web2: Site, meanwhile: Callable[[float]
 
 
 def test_a_replica_leaves_when_it_sees_the_claim(web2: Site) -> None:
-    web2.run.find_claimant.side_effect = [None, None, "web1"]
+    web2.run.find_claims.side_effect = [set(), set(), {Claim("web1")}]
     assert not web2.wait()
     assert web2.now == 10
 
@@ -120,7 +122,7 @@ def test_a_replica_waits_while_the_primary_leaves(web2: Site, answers: bool) -> 
 
 @pytest.mark.parametrize("returns", [True, False])
 def test_a_node_that_loses_the_role_in_its_claim_starts_nothing_as_a_replica(web2: Site, returns: bool) -> None:
-    def claim() -> bool:
+    def claim(token: str, given_back: set[Claim]) -> bool:
         web2.now += 10
         return True
 
@@ -132,6 +134,77 @@ def test_a_node_that_loses_the_role_in_its_claim_starts_nothing_as_a_replica(web
     else:
         with pytest.raises(CommandError, match="bill did not run"):
             web2.wait()
+
+
+def test_a_node_gives_its_claim_back_as_soon_as_it_is_a_replica(web2: Site, tmp_path: Path) -> None:
+    tokens: list[str] = []
+    states: dict[float, ClaimState] = {}
+
+    def claim(token: str, given_back: set[Claim]) -> bool:
+        tokens.append(token)
+        web2.now += 10
+        return True
+
+    def status(now: float) -> NodeStatus:
+        if tokens:
+            states[now] = find_state(tmp_path, tokens[0])
+        return PRIMARY if now < 5 or now >= 30 else replica()
+
+    web2.run.claim.side_effect = claim
+    web2.status = status
+    assert web2.wait()
+    assert (states[10], states[20]) == (ClaimState.PENDING, ClaimState.GIVEN_BACK)
+    # The role has returned, and the job has started with another claim.
+    assert [find_state(tmp_path, token) for token in tokens] == [ClaimState.GIVEN_BACK, ClaimState.USED]
+
+
+def test_a_primary_that_gives_up_gives_its_claim_back(web2: Site, tmp_path: Path) -> None:
+    web2.status = lambda now: PRIMARY
+    web2.run.claim.side_effect = CommitOutcomeUnknown("No standby.")
+    start = web2.start()
+    with pytest.raises(CommandError):
+        web2.wait(start)
+    (token,) = {call.args[0] for call in web2.run.claim.call_args_list}
+    assert find_state(tmp_path, token) is ClaimState.GIVEN_BACK
+
+
+@pytest.mark.parametrize("meanwhile", [ClaimState.PENDING, None])
+@pytest.mark.parametrize("outcome", [ClaimState.GIVEN_BACK, ClaimState.USED])
+@pytest.mark.parametrize("promoted_at", [0, 100, 300])
+def test_a_node_waits_for_the_outcome_of_a_claim(
+    web2: Site, meanwhile: ClaimState | None, outcome: ClaimState, promoted_at: float
+) -> None:
+    def answer(peers: object, name: str, request: str, *, timeout: float, token: str) -> str:
+        if web2.now >= 300:
+            return outcome.value
+        if meanwhile is None:
+            raise SupervisorError("litefs_run of web1 did not answer.")
+        return meanwhile.value
+
+    claims = {Claim("web1", "a1")}
+    web2.run.find_claims.return_value = claims
+    web2.ask_primary.side_effect = answer
+    web2.status = lambda now: replica() if now < promoted_at else PRIMARY
+    is_given_back = outcome is ClaimState.GIVEN_BACK
+    assert web2.wait() == is_given_back
+    assert web2.now == 300
+    assert [call.args[1] for call in web2.run.claim.call_args_list] == ([claims] if is_given_back else [])
+
+
+def test_the_claim_of_a_dead_node_stays(web2: Site) -> None:
+    web2.run.find_claims.return_value = {Claim("web1", "a1")}
+    web2.ask_primary.side_effect = SupervisorError("litefs_run of web1 did not answer.")
+    web2.status = lambda now: PRIMARY
+    with pytest.raises(CommandError, match="'web1'"):
+        web2.wait()
+    assert not web2.run.claim.called
+
+
+def test_a_claim_without_a_supervisor_has_no_token(web2: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cron, "is_own_litefs", lambda settings: True)
+    web2.status = lambda now: PRIMARY
+    assert web2.wait()
+    assert web2.run.claim.call_args.args[0] is None
 
 
 def test_a_unit_ends_before_its_timer_is_due_again(web2: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
