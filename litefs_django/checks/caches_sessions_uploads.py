@@ -12,9 +12,13 @@ from contextlib import suppress
 from importlib import import_module
 from itertools import count, islice
 from pathlib import Path
+from types import ModuleType
 
 from django.apps import apps
 from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends import cached_db
+from django.contrib.sessions.backends import file as file_sessions
 from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.checks import CheckMessage, Error, Warning
@@ -74,12 +78,13 @@ def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
     """Warn about sessions that only one node has (W005). With `has_one_node`, only about those of one process."""
     if problem := _session_problem(has_one_node):
-        yield Warning(
-            f"SESSION_ENGINE: {settings.SESSION_ENGINE!r} {problem}",
-            hint="Use 'django.contrib.sessions.backends.db', or 'django.contrib.sessions.backends.cache' with a cache "
-            "that all nodes share.",
-            id="litefs_django.W005",
+        hint = (
+            "Use 'django.contrib.sessions.backends.db', with 'django.contrib.sessions' in INSTALLED_APPS. Or use "
+            "'django.contrib.sessions.backends.cache' with a cache that all nodes share."
         )
+        if current_setup() is Setup.BEFORE_DEPLOY and file_sessions.__name__ == settings.SESSION_ENGINE:
+            hint = "Change nothing here: litefs_deploy keeps the sessions in the database."
+        yield Warning(f"SESSION_ENGINE: {settings.SESSION_ENGINE!r} {problem}", hint=hint, id="litefs_django.W005")
 
 
 @also_check("project", cluster_settings, deploy=True)
@@ -208,26 +213,44 @@ def find_caches(*classes: type) -> dict[str, str]:
     return found
 
 
-def _session_problem(has_one_node: bool) -> str:
-    """Return the end of the sentence "SESSION_ENGINE ..."; "" if there is no problem."""
-    if not apps.is_installed("django.contrib.sessions"):
-        return ""
-    from django.contrib.sessions.backends import cache, cached_db, file
-
+def _uses_sessions(engine: ModuleType) -> bool:
+    """Return True if SESSION_ENGINE is this module of Django, or extends it. Only some engines need the app."""
     try:
         store = import_module(settings.SESSION_ENGINE).SessionStore
-    except (ImportError, AttributeError):
-        return ""
-    if issubclass(store, file.SessionStore) and not has_one_node:
-        return "stores sessions in local files, so a change of the primary logs all users out."
+    except (ImportError, AttributeError):  # Django reports it
+        return False
+    return isinstance(store, type) and issubclass(store, engine.SessionStore)
+
+
+def _is_local(directory: str | Path | None) -> bool:
+    return not directory or not (is_shared(directory) or is_on_network(Path(directory).absolute()))
+
+
+def has_local_session_files() -> bool:
+    """Return True if each session is a file that only one node has."""
+    return _uses_sessions(file_sessions) and _is_local(settings.SESSION_FILE_PATH)
+
+
+def has_sessions_in_local_file_cache() -> bool:
+    """Return True if the sessions are only in a FileBasedCache that the nodes do not share."""
+    alias = settings.SESSION_CACHE_ALIAS
+    if not _uses_sessions(cache_sessions) or alias not in find_caches(FileBasedCache):
+        return False
+    return _is_local(settings.CACHES[alias].get("LOCATION"))
+
+
+def _session_problem(has_one_node: bool) -> str:
+    """Return the end of the sentence "SESSION_ENGINE ..."; "" if there is no problem."""
+    if has_local_session_files() and not has_one_node:
+        return "stores sessions in local files: a change of the primary logs users out, and can undo a logout."
     alias = settings.SESSION_CACHE_ALIAS
     owner = _owner(has_one_node)
     is_local = alias in _local_caches(has_one_node)
     is_in_process = alias in _local_caches(has_one_node=True)
-    if issubclass(store, cached_db.SessionStore) and (is_in_process or (has_reads() and not has_one_node)):
+    if _uses_sessions(cached_db) and (is_in_process or (has_reads() and not has_one_node)):
         # A replica that has not received the logout yet reads the session, and stores it in the cache again.
         return "caches sessions: users who log out can stay logged in."
-    if issubclass(store, cache.SessionStore) and is_local:
+    if _uses_sessions(cache_sessions) and is_local:
         where = f'CACHES["{alias}"], which is local to each {owner}'
         return f"stores sessions in {where}: users are logged in on one {owner} only."
     return ""

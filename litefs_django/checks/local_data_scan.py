@@ -18,7 +18,12 @@ from django.conf import global_settings, settings
 from django.core.checks import CheckMessage, Warning
 from django.utils.encoding import force_bytes
 
-from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
+from litefs_django.checks.caches_sessions_uploads import (
+    cache_warnings,
+    has_local_session_files,
+    session_warnings,
+    upload_warnings,
+)
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings
@@ -71,8 +76,9 @@ def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list
     if not has_one_node:
         warnings += [*engine_warnings(), *package_warnings()]
     if has_several_processes:
-        warnings += [*session_warnings(has_one_node=has_one_node), *cache_warnings(has_one_node=has_one_node)]
-        warnings += channels_warnings()
+        if not has_local_session_files():  # the deploy refuses those
+            warnings += session_warnings(has_one_node=has_one_node)
+        warnings += [*cache_warnings(has_one_node=has_one_node), *channels_warnings()]
     return warnings
 
 

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from django.apps import apps
 from django.conf import settings
 from django.core.checks import ERROR, CheckMessage, Error, run_checks
 from django.core.exceptions import ImproperlyConfigured
@@ -20,15 +18,19 @@ from django.core.management.base import CommandError
 from django.utils.crypto import salted_hmac
 
 from litefs_django.checks.base import TAG
-from litefs_django.checks.caches_sessions_uploads import check_uploads, session_warnings
+from litefs_django.checks.caches_sessions_uploads import (
+    check_uploads,
+    has_local_session_files,
+    has_sessions_in_local_file_cache,
+    session_warnings,
+)
 from litefs_django.checks.configuration import engine_warning, other_sqlite_files
 from litefs_django.checks.forwarding import check_encryption, check_missing_middleware
 from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.checks.other_packages import maintenance_warnings
-from litefs_django.checks.setups import Setup, current_setup, is_shared
+from litefs_django.checks.setups import Setup, current_setup
 from litefs_django.cluster.peers.peers import ask_all_nodes, peers_from_settings
 from litefs_django.conf import site_conf
-from litefs_django.conf.directories import is_on_network
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.ipc import supervised
 from litefs_django.litefs.transaction_files import ltx_files
@@ -97,7 +99,8 @@ def _certain_losses(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     # A site may have no views, or send all its visitors to a fixed primary.
     if getattr(settings, "ROOT_URLCONF", None) and not configured.has_fixed_primary:
         yield from check_missing_middleware()
-    if _has_sessions_in_local_files():
+    # These sessions would survive the restart of one machine, but not a failover.
+    if has_local_session_files() or has_sessions_in_local_file_cache():
         yield from session_warnings()
     yield from maintenance_warnings()
 
@@ -106,26 +109,6 @@ def _is_read_only(name: str) -> bool:
     """Return True if NAME is a URI with which SQLite cannot write."""
     options = parse_qs(urlsplit(name).query) if name.startswith("file:") else {}
     return options.get("mode") == ["ro"] or options.get("immutable") == ["1"]
-
-
-def _has_sessions_in_local_files() -> bool:
-    """Return True if the sessions would survive the restart of one machine, but not a failover."""
-    if not apps.is_installed("django.contrib.sessions"):
-        return False
-    from django.contrib.sessions.backends import cache, file
-
-    try:
-        store = import_module(settings.SESSION_ENGINE).SessionStore
-    except (ImportError, AttributeError):  # Django reports it
-        return False
-    backend = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
-    if issubclass(store, file.SessionStore):
-        path = settings.SESSION_FILE_PATH
-    elif issubclass(store, cache.SessionStore) and str(backend.get("BACKEND")).endswith(".FileBasedCache"):
-        path = backend.get("LOCATION")
-    else:
-        return False
-    return not path or not (is_shared(path) or is_on_network(Path(path).absolute()))
 
 
 def _ignored_files(configured: LiteFSSettings, *, restores: bool) -> Iterator[CheckMessage]:

@@ -21,6 +21,7 @@ MEDIA = "MEDIA_ROOT"  # the name of that shared directory
 _DEFAULT_MEDIA_ROOT = "litefs_media"  # beside manage.py
 _URLCONF = "litefs_django.files.deployed_urls"
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
+_SESSIONS_APP = "django.contrib.sessions"
 _SHARED_STATIC = "litefs_django.deploy.on_machine.shared_static.SharedStaticFiles"
 # The keys of LITEFS that describe the nodes of a cluster. A site's own values are for other nodes.
 OF_THE_NODES = (
@@ -96,6 +97,7 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], *, sh
     middleware = list(settings.get("MIDDLEWARE", ()))
     settings["MIDDLEWARE"] = middleware if MIDDLEWARE in middleware else [MIDDLEWARE, *middleware]
     _install(settings, "litefs_django")
+    _move_file_sessions(settings)
     litefs = {key: value for key, value in settings.get("LITEFS", {}).items() if key not in OF_THE_NODES}
     settings["LITEFS"] = litefs | {
         "LEADER_ELECTION": "raft",
@@ -108,9 +110,27 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str], *, sh
     share_directories(settings, media_root=shares_media)
 
 
+def _move_file_sessions(settings: dict[str, Any]) -> None:
+    """Keep sessions in the database instead of files. A former primary would keep a session after its logout.
+
+    An engine that extends Django's has code of its own, so it stays, and the review reports it (E112).
+    """
+    if settings.get("SESSION_ENGINE") != f"{_SESSIONS_APP}.backends.file":
+        return
+    if not _is_installed(settings, _SESSIONS_APP):
+        labels = {entry.partition(".apps.")[0].rpartition(".")[2] for entry in settings["INSTALLED_APPS"]}
+        if "sessions" in labels:  # Django would refuse a second app with this label
+            return
+        _install(settings, _SESSIONS_APP)  # for the table
+    settings["SESSION_ENGINE"] = f"{_SESSIONS_APP}.backends.db"
+
+
 def _as_replicated(database: Mapping[str, Any], name: str) -> dict[str, Any]:
-    """Return a copy of an entry of DATABASES that uses the file `name` on LiteFS."""
-    replicated = {**database, "NAME": name, "ENGINE": ENGINE}
+    """Return a copy of an entry of DATABASES that uses the file `name` on LiteFS.
+
+    NAME gets its directory when Django loads the app (db/real_names.py), after other settings have extended these.
+    """
+    replicated = {**database, "NAME": like(database.get("NAME"), name), "ENGINE": ENGINE}
     if not any(kind in database.get("ENGINE", "") for kind in ("sqlite", "spatialite")):
         replicated["OPTIONS"] = {}  # those of a database server
     return replicated

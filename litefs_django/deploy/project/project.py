@@ -166,8 +166,11 @@ class Project:
         """The directories and SQLite files into which the site seems to write, by their place in the settings."""
         replaced = (self.loaded.values.get("MEDIA_ROOT") or "", self.loaded.base.get("STATIC_ROOT") or "")
         excluded = {*self._release_content, *map(self.path, replaced), local_uploads()}
+        has_database_sessions = self.loaded.values.get("SESSION_ENGINE") == "django.contrib.sessions.backends.db"
         found = {}
         for name, place, path in self.named_paths():
+            if name == "SESSION_FILE_PATH" and has_database_sessions:  # node_settings.py has replaced the engine
+                continue
             parts = path.relative_to(self.root).parts
             if SEARCH_INDEX.fullmatch(place) and has_only_data(path, self.directory):
                 found[place] = path  # also if git tracks an index

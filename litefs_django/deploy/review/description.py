@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.cache.backends.db import BaseDatabaseCache
 from django.core.checks import run_checks
 
-from litefs_django.checks.caches_sessions_uploads import find_caches
+from litefs_django.checks.caches_sessions_uploads import find_caches, has_local_session_files
 from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.checks.setups import is_shared
@@ -108,6 +108,20 @@ def check_local_data(site: LoadedSite) -> Iterator[Finding]:
     for warning in cluster_warnings(has_one_node=site.has_one_node, has_several_processes=site.has_several_processes):
         code = str(warning.id).removeprefix("litefs_django.")
         yield Finding(code, warning.msg.replace(f"{site.copy}/", ""), warning.hint or "")
+
+
+@site_checks.register
+def check_session_files(site: LoadedSite) -> Iterator[Finding]:
+    """Find sessions in local files that node_settings.py could not move into the database (E112)."""
+    if site.has_one_node or not has_local_session_files():
+        return
+    yield Finding(
+        "E112",
+        f"SESSION_ENGINE: {settings.SESSION_ENGINE!r} stores each session in a file of one machine. A change of the "
+        "primary would log users out, and could undo a logout.",
+        "Use or extend 'django.contrib.sessions.backends.db', with 'django.contrib.sessions' in INSTALLED_APPS. To "
+        'keep the files, set SESSION_FILE_PATH to a directory in LITEFS_DEPLOY["SHARED_DIRECTORIES"].',
+    )
 
 
 def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str]) -> SiteSettings:

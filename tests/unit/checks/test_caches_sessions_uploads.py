@@ -76,7 +76,7 @@ class TestSessions:
         [
             ("cached_db", "users who log out can stay logged in."),
             ("cache", "users are logged in on one node only."),
-            ("file", "a change of the primary logs all users out."),
+            ("file", "can undo a logout."),
         ],
     )
     def test_local_sessions(self, configure: Configure, engine: str, ending: str) -> None:
@@ -117,9 +117,10 @@ class TestSessions:
         with override_settings(SESSION_ENGINE=engine):
             assert run_check(caches_sessions_uploads.session_warnings) == []
 
-    def test_sessions_app_not_installed(self) -> None:
-        with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.file", INSTALLED_APPS=["litefs_django"]):
-            assert run_check(caches_sessions_uploads.session_warnings) == []
+    @pytest.mark.parametrize(("engine", "expected"), [("file", ["W005"]), ("cache", ["W005"]), ("db", [])])
+    def test_sessions_app_not_installed(self, engine: str, expected: list[str]) -> None:
+        with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.{engine}", INSTALLED_APPS=["litefs_django"]):
+            assert ids(run_check(caches_sessions_uploads.session_warnings)) == expected
 
 
 class OwnFiles(FileSystemStorage):

@@ -11,6 +11,7 @@ import pytest
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
+from litefs_django.checks.caches_sessions_uploads import session_warnings
 from litefs_django.checks.forwarding import MIDDLEWARE
 from litefs_django.checks.starting import refusals, secret_key_hashes
 from litefs_django.conf import site_conf
@@ -49,6 +50,7 @@ def create_table(path: Path) -> None:
     [
         ({"MIDDLEWARE": []}, "W031"),
         ({"SESSION_ENGINE": f"{SESSIONS}.file"}, "W005"),
+        ({"SESSION_ENGINE": f"{SESSIONS}.file", "INSTALLED_APPS": ["litefs_django"]}, "W005"),
         ({"SESSION_ENGINE": f"{SESSIONS}.cache", "CACHES": {"default": FILE_CACHE}, "READS": ["*"]}, "W005"),
         ({"SESSION_ENGINE": f"{SESSIONS}.cache", "CACHES": {"default": FILE_CACHE}}, "W005"),
     ],
@@ -84,6 +86,7 @@ def test_sessions_in_a_shared_directory(configure: Configure, settings: Any, tmp
     nodes = {name: node | {"URL": f"http://{node['ADDRESS']}"} for name, node in ELECTED["NODES"].items()}
     configure(ELECTED | {"NODES": nodes, "SHARED_DIRECTORIES": {"sessions": tmp_path / "sessions"}})
     assert refused() == []
+    assert not list(session_warnings())
 
 
 def test_maintenance_mode(configure: Configure, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:

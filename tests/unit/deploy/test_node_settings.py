@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django.deploy.node_settings import ENGINE, SHARED_STORAGE, configure_machine
 from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.review.test_hints import GENERATED
 
 OWN = """
     ALLOWED_HOSTS = ["site.test", "www.site.test", ".customers.site.test", "localhost", "*"]
@@ -17,6 +18,7 @@ OWN = """
     SECURE_PROXY_SSL_HEADER = ("HTTP_SCHEME", "https")
     LITEFS = {"ENABLED": False, "WRITES": ["/confirm/*"], "MOUNT_PATH": "/mnt", "METRICS": {"TOKEN": "hunter2" * 6}}
 """
+SESSIONS = "django.contrib.sessions"
 PRINT_WRITES = 'print(settings.ONLINE_LITEFS.get("WRITES"))'
 
 
@@ -39,11 +41,66 @@ def test_static_root_keeps_its_type(configured: Any, kind: type) -> None:
     assert configured(STATIC_ROOT=kind("/site/static"))["STATIC_ROOT"] == kind("LITEFS_STATIC_ROOT")
 
 
+@pytest.mark.parametrize("kind", [str, Path])
+def test_the_name_of_a_database_keeps_its_type(configured: Any, kind: type) -> None:
+    found = configured(DATABASES={"default": {"NAME": kind("/site/db.sqlite3")}})
+    assert found["DATABASES"]["default"]["NAME"] == kind("db.sqlite3")
+
+
 def test_a_renamed_database_keeps_its_name_on_the_machines(configured: Any) -> None:
     own = {"ENGINE": "django.db.backends.sqlite3", "NAME": "/a/dev.sqlite3", "OPTIONS": {"timeout": 9}}
     found = configured(DATABASES={"default": own})["DATABASES"]
     assert found == {"default": {"ENGINE": ENGINE, "NAME": "db.sqlite3", "OPTIONS": {"timeout": 9}}}
     assert own["NAME"] == "/a/dev.sqlite3"
+
+
+@pytest.mark.parametrize(
+    ("engine", "apps", "new_engine", "has_table"),
+    [
+        (f"{SESSIONS}.backends.file", [SESSIONS], f"{SESSIONS}.backends.db", True),
+        (f"{SESSIONS}.backends.file", [], f"{SESSIONS}.backends.db", True),
+        (f"{SESSIONS}.backends.file", ["conference.sessions"], None, False),
+        (f"{SESSIONS}.backends.cache", [], None, False),
+        ("shop.sessions", [], None, False),
+    ],
+)
+def test_sessions_in_files_move_into_the_database(
+    configured: Any, engine: str, apps: list[str], new_engine: str | None, has_table: bool
+) -> None:
+    found = configured(SESSION_ENGINE=engine, INSTALLED_APPS=apps)
+    assert found["SESSION_ENGINE"] == (new_engine or engine)
+    assert found["INSTALLED_APPS"].count(SESSIONS) == has_table
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("engine", "directories", "errors"),
+    [
+        (f"{SESSIONS}.backends.file", "DIRECTORIES", set()),
+        (f"{SESSIONS}.backends.file", None, set()),
+        ("shop.sessions", "DIRECTORIES", {"E112"}),
+        ("shop.sessions", "SHARED_DIRECTORIES", set()),
+    ],
+)
+def test_a_deploy_leaves_no_session_on_one_machine(
+    checkout: Checkout, engine: str, directories: str | None, errors: set[str]
+) -> None:
+    machines = {f"web{number}": f"root@127.0.0.{number}" for number in (1, 2, 3)}
+    deploy = {"MACHINES": machines} | ({directories: ["sessions"]} if directories else {})
+    checkout.add(
+        {
+            "shop/settings.py": f'SESSION_ENGINE = "{engine}"\nSESSION_FILE_PATH = BASE_DIR / "sessions"',
+            "shop/sessions.py": f"from {SESSIONS}.backends import file\nclass SessionStore(file.SessionStore): pass",
+            ".gitignore": "sessions/",
+            "sessions/sessionid0123": "",
+            "litefs_settings.py": GENERATED.replace(
+                "configure_machine(", f"LITEFS_DEPLOY |= {deploy}; configure_machine("
+            ),
+        }
+    )
+    result = checkout.deploy("--dry-run")
+    assert result.errors == errors
+    assert "W005" not in result.stdout
 
 
 def test_values_of_the_site_and_of_the_machines_are_merged(configured: Any, monkeypatch: pytest.MonkeyPatch) -> None:

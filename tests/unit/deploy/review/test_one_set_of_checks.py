@@ -65,9 +65,9 @@ def test_the_same_ids_and_the_same_advice(checkout: Checkout) -> None:
 
 @pytest.mark.exhaustive
 def test_before_the_first_deploy(checkout: Checkout) -> None:
-    checkout.add({"shop/settings.py": 'SESSION_ENGINE = "django.contrib.sessions.backends.file"'})
+    checkout.add({"shop/settings.py": 'SESSION_ENGINE = "django.contrib.sessions.backends.cache"'})
     printed = checkout.manage("litefs_check", "--site").stdout
-    assert re.findall(r"\(litefs_django\.(\w+)\)", printed) == ["W005", "W114"]
+    assert re.findall(r"\(litefs_django\.(\w+)\)", printed) == ["W004", "W005", "W114"]
     assert not (checkout.path / "litefs_settings.py").exists()
     assert not (checkout.machine / "calls").exists()
 
