@@ -19,10 +19,13 @@ class LiteFSConfig(AppConfig):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        from litefs_django.db.real_names import resolve_names
         from litefs_django.jobs import threads
 
         # Now, because the ready() of an earlier app can start a thread.
         threads.watch_loading()
+        # Now, because the models and the ready() of an earlier app can read NAME.
+        resolve_names()
 
     def ready(self) -> None:
         # These imports read the settings.

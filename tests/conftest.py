@@ -16,6 +16,7 @@ import pytest
 from django.conf import settings
 
 from litefs_django.conf import site_conf
+from litefs_django.db import real_names
 from litefs_django.system.errors import BinaryError
 from tests.support.fork_server import ForkServer
 from tests.support.machine import (
@@ -31,6 +32,8 @@ from tests.unit.configuring import OURS
 
 # Tests of other projects do not use LiteFS.
 site_conf.is_test_run = lambda: False
+# Tests share their entries of DATABASES, and change MOUNT_PATH. So NAME must stay, as in any test run.
+real_names.resolve_name = lambda alias, database: None
 
 # Each run tries the same examples. `--hypothesis-profile=default` searches for new ones.
 hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -25,7 +24,7 @@ from litefs_django.checks.base import (
 )
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.conf import site_conf
-from litefs_django.conf.directories import overlap, real_mount_path
+from litefs_django.conf.directories import names_with_content, overlap, real_mount_path
 from litefs_django.conf.own_litefs import SETUP_HINT
 from litefs_django.conf.parse import parse_settings
 from litefs_django.conf.settings import LiteFSSettings
@@ -157,7 +156,7 @@ def check_candidates(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 def check_mount_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report files in MOUNT_PATH while LiteFS is not mounted (E009)."""
     try:
-        names = [] if is_litefs_mounted(configured) else sorted(os.listdir(configured.mount_path))
+        names = [] if is_litefs_mounted(configured) else names_with_content(configured.mount_path)
     except OSError:
         return
     if names:

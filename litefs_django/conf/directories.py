@@ -25,6 +25,19 @@ _NETWORK_FILE_SYSTEMS = {
 }
 
 
+def names_with_content(directory: Path) -> list[str]:
+    """Return the entries of a directory that a mount must not hide. Raise OSError.
+
+    Empty files do not count. SQLite creates one if a site's code opens NAME while LiteFS is not mounted.
+    """
+    with os.scandir(directory) as entries:
+        return sorted(entry.name for entry in entries if not _is_empty_file(entry))
+
+
+def _is_empty_file(entry: os.DirEntry[str]) -> bool:
+    return entry.is_file(follow_symlinks=False) and entry.stat().st_size == 0
+
+
 def directory_problem(path: Path, *, may_be_link: bool = True) -> str:
     """Return why litefs_run could not use or create this directory as the current user, or ""."""
     if os.path.islink(path) and not may_be_link:

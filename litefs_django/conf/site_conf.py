@@ -71,7 +71,9 @@ def _is_litefs_engine(engine: str) -> bool:
 def read() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError, which lists all problems."""
     names = {
-        alias: entry.get("NAME") for alias, entry in databases().items() if not _is_in_memory_for_tests(alias, entry)
+        alias: _name_on_mount(entry)
+        for alias, entry in databases().items()
+        if not _is_in_memory_for_tests(alias, entry)
     }
     if not hasattr(settings, "LITEFS"):
         hint = "Write LITEFS = {...} in the settings. For a single machine, LITEFS = {} is enough."
@@ -85,6 +87,11 @@ def read() -> LiteFSSettings:
         # A replica must try its own copy of the release. The primary still runs the old one.
         return replace(found, reads=("*",))
     return found
+
+
+def _name_on_mount(database: Mapping[str, Any]) -> object:
+    """Return NAME. If that is the path of a copy (db/real_names.py), return only the file name."""
+    return Path(database["NAME"]).name if "LITEFS_COPY" in database else database.get("NAME")
 
 
 def get_settings() -> LiteFSSettings:
@@ -270,6 +277,8 @@ def plain_files_with_data(name: str | Path) -> list[Path]:
 
     Django's own backends look for a relative NAME in the working directory, so a site may have its data there.
     """
+    if is_enabled_in_settings() and _is_in_mount_path(name):
+        name = Path(name).name  # db/real_names.py may have added the directory
     paths = [in_base_directory(name)]
     if not os.path.isabs(name) and os.path.realpath(name) != os.path.realpath(paths[0]):
         paths.append(Path(name).absolute())
@@ -278,10 +287,14 @@ def plain_files_with_data(name: str | Path) -> list[Path]:
 
 def in_base_directory(name: str | Path) -> Path:
     """Return the path of a NAME in BASE_DIR, also for one on the mount. Any other absolute path stays as it is."""
+    if _is_in_mount_path(name):
+        name = Path(name).name
+    return Path(getattr(settings, "BASE_DIR", "")) / name
+
+
+def _is_in_mount_path(name: str | Path) -> bool:
     path = Path(name)
-    if path.is_absolute() and path.parent == Path(getattr(settings, "LITEFS", {}).get("MOUNT_PATH", "/litefs")):
-        path = Path(path.name)
-    return Path(getattr(settings, "BASE_DIR", "")) / path
+    return path.is_absolute() and path.parent == Path(getattr(settings, "LITEFS", {}).get("MOUNT_PATH", "/litefs"))
 
 
 def settings_for_directories() -> str:

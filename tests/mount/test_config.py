@@ -32,6 +32,6 @@ def test_mount_path_with_and_without_litefs(node: Node) -> None:
         node.kill()
         assert check_mount_path(None) == []
         node.unmount()
-        node.database().touch()
+        node.database().write_text("data")
         (message,) = check_mount_path(None)
         assert message.id == "litefs_django.E009"

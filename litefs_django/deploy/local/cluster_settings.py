@@ -55,7 +55,7 @@ def _configure_like_a_machine(site: dict[str, Any]) -> None:
         site["DATABASES"][alias] = {
             **own_databases[alias],
             "ENGINE": _local.engines.get(alias, node_settings.ENGINE),
-            "NAME": os.path.join(_offline, name),
+            "NAME": node_settings.like(own_databases[alias].get("NAME"), os.path.join(_offline, name)),
         }
     run_lines(_local.lines, site)
 

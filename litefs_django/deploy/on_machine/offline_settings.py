@@ -12,6 +12,7 @@ from typing import Any
 
 from litefs_django.deploy.isolation import guard, rules, services
 from litefs_django.deploy.layout import REHEARSAL, SETTINGS_MODULE
+from litefs_django.deploy.node_settings import like
 
 
 def _load() -> dict[str, Any]:
@@ -37,7 +38,7 @@ def _as_offline(online: dict[str, Any]) -> dict[str, Any]:
     if not database.get("NAME") or database["ENGINE"].startswith("django."):
         return database
     file_name = Path(database["NAME"]).name
-    database["NAME"] = str(Path(os.environ["LITEFS_OFFLINE_PATH"], file_name))
+    database["NAME"] = like(database["NAME"], str(Path(os.environ["LITEFS_OFFLINE_PATH"], file_name)))
     if REHEARSAL in os.environ:
         database["OPTIONS"] = {**database.get("OPTIONS", {}), "factory": _connect}
     return database

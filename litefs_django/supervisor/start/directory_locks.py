@@ -11,7 +11,13 @@ import sys
 import time
 from pathlib import Path
 
-from litefs_django.conf.directories import is_empty_volume, is_open_volume, owner_problem, real_shared_path
+from litefs_django.conf.directories import (
+    is_empty_volume,
+    is_open_volume,
+    names_with_content,
+    owner_problem,
+    real_shared_path,
+)
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.ipc import shared_mounts
 from litefs_django.system.errors import SupervisorError
@@ -62,7 +68,8 @@ def lock_directory(setting: str, path: Path, *, is_open_to_group: bool = False) 
                 _close_volume(path, descriptor)
             if problem := owner_problem(path):
                 raise SupervisorError(f"{where} {problem}.")
-            _check_content(setting, where, os.listdir(descriptor))
+            found = names_with_content(path) if setting == "MOUNT_PATH" else os.listdir(descriptor)
+            _check_content(setting, where, found)
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if is_open_to_group:
                 os.fchown(descriptor, -1, os.getegid())

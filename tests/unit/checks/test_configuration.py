@@ -124,7 +124,8 @@ class TestInMemory:
 class TestMountPath:
     def test_directory_with_files(self, configure: Configure, tmp_path: Path) -> None:
         for name in "abcdef":
-            (tmp_path / name).touch()
+            (tmp_path / name).write_text("data")
+        (tmp_path / "an-empty-file").touch()
         configure({**ONE_NODE, "MOUNT_PATH": str(tmp_path)})
         (message,) = configuration.check_mount_path(None)
         assert ids([message]) == ["E009"]

@@ -84,7 +84,7 @@ def test_directory_of_litefs(tmp_path: Path, setting: str, names: list[str]) -> 
 
 
 def test_mount_path_with_files_is_unlocked_again(tmp_path: Path) -> None:
-    (tmp_path / "db.sqlite3").touch()
+    (tmp_path / "db.sqlite3").write_text("data")
     with pytest.raises(SupervisorError, match=r"is not empty \(db.sqlite3\)"):
         lock_mount_path(tmp_path)
     (tmp_path / "db.sqlite3").unlink()
