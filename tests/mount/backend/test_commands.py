@@ -117,7 +117,7 @@ multiprocessing.set_start_method("fork")
 sys.path.insert(0, {directory!r})
 settings.DATABASES["default"].setdefault("TEST", {{}})["NAME"] = {name!r}
 from django.db import connection
-assert connection.creation.test_db_signature() == ("project.sqlite3", {name!r})
+assert connection.creation.test_db_signature() == ({path!r}, {name!r})
 from django.test.runner import DiscoverRunner
 runner = DiscoverRunner(parallel={parallel}, verbosity=2, interactive=False, keepdb={keepdb})
 sys.exit(runner.run_tests(["on_the_mount"]))
@@ -130,10 +130,11 @@ def test_test_databases_on_the_mount(shared_pair: Cluster, tmp_path: Path, paral
     node = shared_pair.primary
     (tmp_path / "on_the_mount.py").write_text(TESTS.format(mount=str(node.mount)))
     name = f"test{parallel}.sqlite3"
+    path = str(node.database("project.sqlite3"))
     for keepdb in (False, True, True):
-        code = RUN.format(directory=str(tmp_path), parallel=parallel, name=name, keepdb=keepdb)
+        code = RUN.format(directory=str(tmp_path), path=path, parallel=parallel, name=name, keepdb=keepdb)
         run_python(node, code, "project.sqlite3")
-        there = {path.name for path in node.mount.glob(f"test{parallel}*.sqlite3")}
+        there = {file.name for file in node.mount.glob(f"test{parallel}*.sqlite3")}
         assert len(there) == (0 if not keepdb else 1 if parallel == 1 else 3)
     assert not node.database("project.sqlite3").exists()
 

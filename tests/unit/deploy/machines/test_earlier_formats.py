@@ -30,7 +30,10 @@ SITE = """
     MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"
     DATABASES["default"]["NAME"] = BASE_DIR / "renamed_since.sqlite3"
 """
-PRINT = 'print(settings.ONLINE_NAMES, settings.ONLINE_LITEFS["BACKUP"], settings.STORAGES["default"]["BACKEND"])'
+PRINT = (
+    "print({alias: str(name) for alias, name in settings.ONLINE_NAMES.items()}, "
+    'settings.ONLINE_LITEFS["BACKUP"], settings.STORAGES["default"]["BACKEND"])'
+)
 
 each_format = pytest.mark.parametrize("format", [3, 6, 7, 10, 11])
 
