@@ -59,7 +59,7 @@ WORKERS_LOCK = RUN / "workers"
 FINISHING_TASKS = RUN / "finishing_tasks"  # exists while the workers of the last release finish their tasks
 LITEFS_RUN = RUN / "litefs"  # RUN_PATH
 EXITING_WORKERS = RUN / "exiting_workers"
-PAUSED = RUN / "paused"  # exists while requests wait for a migration, and can still succeed
+PAUSED = RUN / "paused"  # exists while requests wait for a migration, and balancers should keep the machine
 READY_SECONDS = RUN / "seconds"  # a file for each Unix time at which Caddy may send visitors straight to the server
 
 DNS_PROGRAM = Path("/srv/litefs-dns/current")
@@ -75,6 +75,11 @@ HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # the read-only server's s
 HOLD_PLAN = Path("/run/litefs-deploy/hold-plan")  # JSON: the next "release", and the "aliases" to copy
 HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # makes /litefs/serving respond with 503
 BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")  # adds --bootstrap to litefs_run
+
+
+def reads_marker(release: Path) -> Path:
+    """Return the file that a server of this release creates if the site has READS."""
+    return RUN / f"reads-{release.name}"
 
 
 def offline_variables(directory: Path) -> dict[str, str]:

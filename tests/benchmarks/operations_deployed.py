@@ -97,7 +97,7 @@ class _Site:
         self._project.manage("makemigrations", answers="y\n")
         with self._visiting(MIGRATION):
             output = self.run("with a hold", "--noinput")
-        assert "while writes wait" in output
+        assert "while requests wait" in output
 
     def restore(self) -> None:
         moment = datetime.now(UTC).isoformat(" ", "seconds")

@@ -173,6 +173,7 @@ release_facts() {
     echo "releases=${usable[*]}"
     echo "formats=${formats[*]}"
     echo "current=$current"
+    [ ! -e "$RUN/reads-$current" ] || echo "reads=yes"
     echo "started=$started"
     echo "previous=$(link_name "$SITE/previous")"
     path=$SITE/releases/$started
@@ -1055,14 +1056,15 @@ hold_requests() {
 }
 
 # start_reader mount PLAN, or start_reader copy|none: prints "serving" or "failed", or "preloaded" for a reader on the
-# mount whose node will make the copies itself. After "copy" and "none", no server of the site uses the mount.
+# mount whose node will make the copies itself, or "unneeded" for a site without READS. After "copy" and "none", no
+# server of the site uses the mount.
 start_reader() {
     local source state
     (($# == 1)) || write "$DEPLOY/hold-plan" <<< "$2"
     write "$DEPLOY/hold-reader" <<< "$1"
     until read -r source state <<< "$(from_site "$RUN/reader")"; [ "$source" = "$1" ]; do
         [[ $source != copying || ! -e $RUN/server ]] || SECONDS=0 # a copy has no time limit while the node runs
-        ((SECONDS < 180)) || fail "The server for reads has not started within 3 minutes."
+        ((SECONDS < 180)) || fail "The processes for the pause have not started within 3 minutes."
         sleep 0.05
     done
     echo "$state"

@@ -27,7 +27,7 @@ from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, r
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.system.json_records import from_json
 
-_NO_WAIT = "Writes: continue during the switch."
+_NO_WAIT = "Requests: continue during the switch."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ def plan_deploy(
     except DeployError:  # this deploy may repair a release that does not load
         state = None
     if state is None:
-        yield "Migrations and writes: unknown, because no primary can report the applied migrations."
+        yield "Migrations and requests: unknown, because no primary can report the applied migrations."
     else:
         result = loader.find_pending(applied=state.applied)
         pending = from_json(trying.Rehearsal, result)
@@ -92,9 +92,9 @@ def _describe_migrating(cluster: Cluster, pending: trying.Rehearsal, *, keeps_se
     if pending.needs_hold(keeps_serving=keeps_serving):
         yield _describe_hold(cluster)
     elif keeps_serving:
-        yield "Writes: continue, except while a migration locks the database."
+        yield "Requests: continue, but writes wait while a migration locks the database."
     else:
-        yield f"Writes: continue, unless the rehearsal finds a lock of {trying.SHORT_LOCK:g} s or more."
+        yield f"Requests: continue, unless the rehearsal finds a lock of {trying.SHORT_LOCK:g} s or more."
     yield "The deploy first tries the migrations on a copy. Only that shows whether they work, and how long they take."
     if pending.obstacles:
         yield f"Warning: a rollback will not be possible: {'; '.join(pending.obstacles)}."
@@ -109,7 +109,7 @@ def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
     yield from OldSecrets.find(cluster, history.deployed, target).describe()
     sources = rollback.find_sources(cluster, history, {target, release.id})
     if primary is None or not {target, *sources} <= set(primary.facts.releases):
-        yield "Migrations and writes: unknown until the rollback has a primary with both releases."
+        yield "Migrations and requests: unknown until the rollback has a primary with both releases."
     else:
         currents = [machine.facts.current for machine in cluster.data_nodes]
         way, _, may_migrate = rollback.compare(primary.ask_task, primary, sources, currents, target)
@@ -159,8 +159,7 @@ def _describe_moment(cluster: Cluster, restore: Restore) -> str:
 
 
 def _describe_hold(cluster: Cluster) -> str:
-    reads = "Reads continue" if holding.serves_reads(cluster) else "Reads wait, too"
-    return f"Writes: wait. One that waits for {layout.MAX_WAIT} s gets the status 503. {reads}."
+    return f"Requests: wait, and get the status 503 after {layout.MAX_WAIT} s. {holding.describe_served(cluster)}"
 
 
 def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: list[Machine]) -> Iterator[str]:
@@ -183,7 +182,7 @@ def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up
     if lease_ttl and any(ttl and ttl != lease_ttl for ttl in running_ttls):
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
     if all(switching.can_restart(cluster, up, machine) for machine in changed):
-        pause = " Writes pause when the primary restarts." if cluster.primary in changed else ""
+        pause = " Requests pause when the primary restarts." if cluster.primary in changed else ""
         return f"{names(changed)}, one by one.{pause}"
     return "postponed, because the cluster would lose its majority."
 

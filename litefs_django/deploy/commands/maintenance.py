@@ -15,12 +15,12 @@ from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.rollout.history import History
-from litefs_django.deploy.rollout.holding import holding, wait_for_replication
+from litefs_django.deploy.rollout.holding import describe_served, holding, serves_reads, wait_for_replication
 from litefs_django.deploy.rollout.starting import await_servers
 from litefs_django.deploy.rollout.switching import Switch
 
 _TAKEOVER_TIMEOUT = 30.0  # seconds
-_SHRINK_COPIES = 4  # litefs_shrink's, and the reader's
+_SHRINK_COPIES = 3  # that litefs_shrink needs; a reader needs another
 
 
 def stop(cluster: Cluster, console: Console, name: str) -> None:
@@ -109,7 +109,7 @@ def _confirm_outage(cluster: Cluster, console: Console, machine: Machine) -> Non
 
 
 def shrink(cluster: Cluster, console: Console, /, alias: str, **options: object) -> None:
-    """Shrink the database with this alias on the primary, while writes wait."""
+    """Shrink the database with this alias on the primary, while requests wait."""
     alias = alias or "default"
     cluster.require_all("`litefs_deploy shrink`")
     primary = cluster.require_primary()
@@ -120,13 +120,14 @@ def shrink(cluster: Cluster, console: Console, /, alias: str, **options: object)
             f"`litefs_deploy shrink {alias}`: there is no such database. Choose from: {', '.join(sizes)}."
         )
     size, unused = sizes[alias]
-    require_space(cluster, _SHRINK_COPIES * size, "Shrinking needs")
+    copies = _SHRINK_COPIES + 1 if serves_reads(cluster) else _SHRINK_COPIES
+    require_space(cluster, copies * size, "Shrinking needs")
     console.confirm(
         f"Database {alias!r} has a size of {size / 1e6:,.1f} MB, and {unused / 1e6:,.1f} MB of it are unused. "
-        f"While it shrinks, pages that only read are served, and writes wait. After {layout.MAX_WAIT} s, they get the "
-        "status 503.\nContinue"
+        f"While it shrinks, requests wait. After {layout.MAX_WAIT} s, they get the status 503. "
+        f"{describe_served(cluster)}\nContinue"
     )
-    with console.step("Shrinking, while writes wait"):
+    with console.step("Shrinking, while requests wait"):
         with holding(cluster, console, servers, [alias]):
             result = primary.manage("litefs_shrink", "--noinput", "--", alias)
             wait_for_replication(cluster, console)

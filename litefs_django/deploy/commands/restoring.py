@@ -181,7 +181,7 @@ class Restore:
             if not keeps_undo:
                 self._record_undo()
 
-        with console.step("Replacing the data, while writes wait"):
+        with console.step("Replacing the data, while requests wait"):
             call = Call.of_task(self.current, "import_restored", {"files": copies.files})
             if has_uploads:
                 call = Call(("then_move_uploads", self.current, *call.words), call.data)

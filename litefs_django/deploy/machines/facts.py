@@ -85,6 +85,7 @@ class Facts:
     has_other_lease: bool = False  # True if litefs_run has another LEASE_TTL than the current release
     server_state: str = ""  # such as "serving" (DESIGN.md, "The server"); "" while the node is stopped
     server_release: str = ""
+    has_reads: bool = False  # True if a server of the current release has reported READS, or a view with @reads
 
     @classmethod
     def parse(cls, text: str) -> Facts:
@@ -135,6 +136,7 @@ class Facts:
             has_other_lease=bool(found["other_lease"]),
             server_state=server_state,
             server_release=server_release,
+            has_reads=bool(found["reads"]),
         )
 
     def is_old_release(self, release: str) -> bool:

@@ -30,9 +30,11 @@ from django.http import Http404
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
+from litefs_django.conf import site_conf
 from litefs_django.deploy import pausing
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.site_log import print_warnings
+from litefs_django.forwarding import routing
 
 _HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
 _LOCAL = "127.0.0.1"  # the client of a request that has not passed through Caddy
@@ -98,6 +100,10 @@ def _load(path: str) -> Any:
         raise ImproperlyConfigured("wsgi.py or asgi.py forces its settings. Use os.environ.setdefault() there.")
     # Django imports the views at the first request. A release in which that fails must not start.
     get_resolver().url_patterns  # noqa: B018
+    # Only now is it known whether a view has @reads. server.py starts no reader without this file.
+    marker = os.environ.get("LITEFS_READS_FILE")
+    if marker and routing.has_reads(site_conf.get_settings().reads):
+        Path(marker).touch()
     print_warnings()
     got_request_exception.connect(_log_failing_error_page)
     return site

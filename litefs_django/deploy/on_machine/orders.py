@@ -31,7 +31,7 @@ ServerState = OrderedState | Literal["starting", "failed"]  # these two occur on
 
 
 class ReaderSource(StrEnum):
-    """The data of the read-only server, as a deploy writes it to layout.HOLD_READER."""
+    """The data of the read-only server, if the site needs one, as a deploy writes it to layout.HOLD_READER."""
 
     UNSET = ""  # no deploy asks for a reader; during a hold, one that runs continues
     MOUNT = "mount"

@@ -1,4 +1,4 @@
-"""Processes that load the site before a hold, so that writes need not wait for that (../DESIGN.md, "Preloading")."""
+"""Processes that load the site before a hold, so that requests need not wait for that (../DESIGN.md, "Preloading")."""
 
 from __future__ import annotations
 

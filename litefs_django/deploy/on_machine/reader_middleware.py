@@ -1,6 +1,7 @@
-"""Replaces LiteFSMiddleware in the server that answers reads during a migration (../DESIGN.md, "A hold").
+"""Replaces LiteFSMiddleware in the server that answers READS during a migration (../DESIGN.md, "A hold").
 
-A known write gets a response with the header MUST_WAIT, and runs after the migration. A page runs read-only.
+Any other request gets a response with the header MUST_WAIT, and runs after the migration. So does a view in READS that
+tries to write.
 """
 
 from __future__ import annotations
@@ -14,9 +15,8 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
-from django.http import HttpRequest, JsonResponse
+from django.http import HttpRequest
 from django.http.response import HttpResponseBase
-from django.utils.cache import add_never_cache_headers
 from django.utils.decorators import sync_and_async_middleware
 
 from litefs_django import node
@@ -32,7 +32,6 @@ from litefs_django.forwarding.flow_runner import StepMiddleware
 from litefs_django.forwarding.log import skip_logging
 from litefs_django.forwarding.original_request import keep_original
 from litefs_django.forwarding.running import receivers
-from litefs_django.forwarding.running.view_attempt import log_on_replica
 from litefs_django.jobs import threads
 from litefs_django.litefs.positions import Position
 from litefs_django.monitoring.endpoints import find_endpoint
@@ -42,7 +41,7 @@ _PAUSE = 0.02  # seconds between two checks of a position
 
 @sync_and_async_middleware
 class ReadOnlyMiddleware(StepMiddleware):
-    """Runs the requests that are not known to write. All others get a response with MUST_WAIT."""
+    """Runs the views in READS, and serves static files. All other requests get a response with MUST_WAIT."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
@@ -59,40 +58,31 @@ class ReadOnlyMiddleware(StepMiddleware):
         super().process_exception(request, exception)
 
     def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
-        # Visitors can come here, but a machine whose own server runs should get their requests.
-        path = request.path_info.rstrip("/")
-        if path == "/litefs/serving":
-            return _health_response({"serving": True}, status=200)
-        if path == "/litefs/readiness":
-            return _health_response({"reason": "This node waits for a migration."}, status=503)
-        # The other health checks must not hide that the site's server is missing.
-        if find_endpoint(request) or _is_write(request):
-            return _must_wait(request)
-        has_own_writes = yield from _wait_for_own_writes(request)
-        if not has_own_writes:
+        may_run = yield from _may_run(request)
+        if not may_run:
             return _must_wait(request)
         try:
             response = yield from outage.run_read_only(request)
-        except Abort as abort:
-            response = abort.page.response(request)
-            yield from log_on_replica(request, response)
+        except Abort:
+            # A view in READS may start again.
+            return _must_wait(request)
         receivers.prepare_finish(response, has_run_here=True)
         return response
 
 
-def _health_response(content: dict[str, object], status: int) -> HttpResponseBase:
-    response = JsonResponse(content, status=status)
-    skip_logging(response)
-    add_never_cache_headers(response)
-    receivers.prepare_finish(response, has_run_here=False)
-    return response
-
-
-def _is_write(request: HttpRequest) -> bool:
-    if keep_original(request).hop is not None:
-        return True
+def _may_run(request: HttpRequest) -> Steps[bool]:
+    # Health checks must not hide that the site's server is missing.
+    if find_endpoint(request) or keep_original(request).hop is not None:
+        return False
     settings = site_conf.get_settings()
-    return routing.will_write(request, routing.find_route(request, settings.reads, settings.writes))
+    route = routing.find_route(request, settings.reads, settings.writes)
+    if route.may_run_on_replica:
+        return (yield from _wait_for_own_writes(request))
+    if route.starts_once or not routing.is_static(request):
+        return False
+    # Caddy cannot serve those in a shared directory.
+    is_file: bool = yield ReadMount(partial(routing.is_file, request))
+    return is_file
 
 
 def _must_wait(request: HttpRequest) -> HttpResponseBase:

@@ -42,13 +42,15 @@ _DIRECTORY = layout.STATE / "rehearsal"
 _PAGE_COST = 6
 _COMMIT_COST = 60
 _SAMPLES = 2000  # requests, to measure their time
-# The site starts for the copy, its reader, the migrations and the new server. Each of the two servers counts twice.
-_STARTS = 6
+# The site starts for the migrations and for the new server, which counts twice. A copy and its reader need as many.
+_STARTS = 3
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 # With preloading, the migrations and the first request still import some code.
 _STARTS_AFTER_PRELOADING = 1
 _STOPS_AFTER_PRELOADING = 1.5
-_PRELOADED_PROCESSES = 15  # the memory that it needs with the first reader, for two workers
+# The memory that preloading needs with two workers, in processes.
+_PRELOADED_PROCESSES = 6
+_PRELOADED_WITH_READERS = 15
 _FEW_PAGES = 100  # a larger commit does more than record a migration
 _SMALL = 10 << 20  # bytes of databases whose copy causes no noticeable delay
 _SCHEMA = "SELECT sql FROM sqlite_master"
@@ -79,7 +81,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     """Migrate a copy of the databases, and request the page from it. Return what the user should know.
 
     - `seconds`: of the migrations on the copy
-    - `pause`: the seconds that writes will wait during a hold
+    - `pause`: the seconds that requests will wait during a hold
     - `lock`: the seconds of the longest transaction on LiteFS
     - `space`: the bytes that each node needs
     - `lost_columns`: those that the migrations erase, although they may belong to the `unknown` migrations
@@ -150,9 +152,9 @@ def _rehearse(
     lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
     growth = max(0, sum(_sizes().values()) - sum(sizes.values()))
     flaws = site.find_flaws(page)
-    # A hold copies only the databases that change.
+    # A hold copies only the databases that change, and only for a reader.
     aliases = _changed_aliases(pending, changes) if is_measured else list(pending)
-    copied_size = sum(sizes[alias] for alias in aliases)
+    copied_size = sum(sizes[alias] for alias in aliases) if _expects_reader() else 0
     copy_seconds = export_seconds * copied_size / max(1, sum(sizes.values()))
     # The time of the migrations includes one start of the site.
     cost = _estimate(changes.values(), seconds_on_copy=max(0.0, migrate_seconds - start_seconds))
@@ -262,18 +264,25 @@ def _changed_aliases(pending: Mapping[str, list[Migration]], changes: Mapping[st
     return [alias for alias in pending if changes[alias].matters or migrations.may_change_rows(alias, pending[alias])]
 
 
+def _expects_reader() -> bool:
+    """Return True if the running release has READS."""
+    return exists(layout.reads_marker(layout.CURRENT.resolve()))
+
+
 def _expects_preloading() -> bool:
     """Return True if the hold will probably use preloaded processes. Call this before the first query."""
     has_queried = any(connection.connection is not None for connection in connections.all(initialized_only=True))
     can_pause = exists(layout.CURRENT) and read_manifest(layout.CURRENT).get("can_pause", False)
-    return can_pause and not has_queried and has_memory_for(_PRELOADED_PROCESSES, like=os.getpid())
+    processes = _PRELOADED_WITH_READERS if _expects_reader() else _PRELOADED_PROCESSES
+    return can_pause and not has_queried and has_memory_for(processes, like=os.getpid())
 
 
 def _restart_seconds(start_seconds: float, *, is_preloaded: bool) -> float:
     """Return the part of a hold in which processes stop and start."""
     if is_preloaded:
         return _STOPS_AFTER_PRELOADING + _STARTS_AFTER_PRELOADING * start_seconds
-    return _STOPS + _STARTS * start_seconds
+    starts = 2 * _STARTS if _expects_reader() else _STARTS
+    return _STOPS + starts * start_seconds
 
 
 def _estimate(changes: Collection[_Changes], seconds_on_copy: float) -> _Cost:

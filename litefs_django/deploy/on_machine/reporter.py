@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
@@ -60,6 +61,7 @@ class Reporter:
         self._dns = DnsLink(config)
         self._daily_copy = daily_copy.DailyCopy(config.name, has_backup=bool(config.backup))
         self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
+        self._pause_lock = threading.Lock()  # for layout.PAUSED
         self._sent: dict[str, object] = {}  # the last report of each source; only that source's thread uses it
         self._loops = [
             Loop("server-report", self.report_server, _INTERVAL),
@@ -81,19 +83,29 @@ class Reporter:
         if state == "held" and paused_until is None:
             paused_until = time.monotonic() + layout.MAX_WAIT
         self._server = _Server(state, release, is_held, paused_until)
+        # The waiting room opens next, and answers health checks by this file.
+        self._update_pause()
         for loop in self._loops:
             loop.wake()
 
+    def _update_pause(self) -> None:
+        """Create or remove layout.PAUSED. While it exists, /litefs/serving has the status 200.
+
+        All machines wait at once, so a balancer that skipped them would fail the requests. But without a deploy, a
+        pinned machine may be held for days, while the others serve.
+        """
+        with self._pause_lock:
+            paused_until = self._server.paused_until
+            if paused_until is not None and (time.monotonic() < paused_until or exists(layout.LOCK_TOKEN)):
+                layout.PAUSED.touch()
+            else:
+                layout.PAUSED.unlink(missing_ok=True)
+
     def report_server(self) -> None:
         """Update layout.PAUSED. Report the server's state, failing threads, and an unfinished litefs_deploy."""
-        state, release, is_held, paused_until = self._server
+        self._update_pause()
+        state, release, is_held, _ = self._server
         node = self._config.name
-        # While this file exists, templates/serving.Caddyfile answers /litefs/serving with 200. All machines wait at
-        # once, so a balancer that skipped them would fail the requests.
-        if paused_until is not None and time.monotonic() < paused_until:
-            layout.PAUSED.touch()
-        else:
-            layout.PAUSED.unlink(missing_ok=True)
         problems = [Rule.NODE_FAULT.problem(text, node) for text in failing_loops()]
         if state == "outdated":
             problems.append(

@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 _START_TIMEOUT = 120.0  # seconds
 _PRELOAD_TIMEOUT = 25.0  # for each of two stages; with _START_TIMEOUT, they fit into the 180 s of machine.sh
 _RETRY_DELAY = 30.0  # after a release has failed to start
-_PRELOADED_SIZE = 4  # in readers: two gunicorns, and two commands that are smaller
+_PRELOADED_SIZE = 2  # in servers, for each pair of a gunicorn and a command, which is smaller
 _BACKLOG = 4096  # connections
 _READY = "ready"  # begins the name of the file that a gunicorn creates once it has loaded the site
 # gunicorn takes its LISTEN_FDS sockets from descriptor 3 upwards, as systemd passes them (sd_listen_fds(3)).
@@ -88,7 +88,8 @@ def _spawn_copy(release: Path, aliases: Sequence[str] | None, variables: Mapping
 
 
 def _spawn_server(release: Path, listener: socket.socket, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    return _spawn_gunicorn(release, listener, {**variables, "LISTEN_FDS": "2"}, descriptor=_SECOND_SOCKET)
+    variables = {**variables, "LISTEN_FDS": "2", "LITEFS_READS_FILE": str(layout.reads_marker(release))}
+    return _spawn_gunicorn(release, listener, variables, descriptor=_SECOND_SOCKET)
 
 
 def _spawn_reader(release: Path, source: ReaderSource, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
@@ -128,13 +129,15 @@ def _spawn_gunicorn(
 class ServerRunner:
     """Starts and stops processes until they match the order, which a deploy gives through files.
 
-    The server is the site's gunicorn. The reader is a second one that cannot write, and answers during a hold.
+    The server is the site's gunicorn. The reader is a second one that cannot write, and answers READS during a hold.
     A deploy with a hold gives these orders, and waits for each result in SERVER_STATUS or READER_STATUS:
 
         serving, reader MOUNT   a reader starts beside the server, and the later processes are preloaded
         held, reader MOUNT      the room opens, and the server stops
         held, reader COPY       a reader on the copies replaces the one on the mount
         serving, a new release  the new server migrates and starts, takes the waiting requests, and ends the reader
+
+    A site without READS gets no reader. The first order then only preloads, and the deploy leaves out the third.
 
     Each method that waits raises _OrderChanged as soon as the order changes, and `run` begins again. So the fields
     must describe the real processes at each wait. Only the main thread writes them.
@@ -277,7 +280,7 @@ class ServerRunner:
             self._discard(*self._preloaded)
         self._write_state("serving")
         if prepares_hold:
-            self._replace_reader()
+            self._prepare_hold()
         elif exists(layout.READER_COPY):
             # The last reader uses the copies until it exits.
             self._wait_for_exits()
@@ -307,8 +310,21 @@ class ServerRunner:
             return False
         self._end(self._server)
         self._server = process
+        if self._last_release is not None and self._last_release != release:
+            layout.reads_marker(self._last_release).unlink(missing_ok=True)
         self._last_release = self._order.release
         return True
+
+    def _prepare_hold(self) -> None:
+        """Start a reader if the running release has READS, preload the later processes, and report to the deploy."""
+        release = self._order.release
+        if exists(layout.reads_marker(release)):
+            self._replace_reader()
+            return
+        assert self._server is not None
+        self._discard(*self._preloaded)  # of an earlier hold
+        self._preload(release, self._server, has_reader=False)
+        write_atomically(layout.READER_STATUS, f"{ReaderSource.MOUNT} unneeded")
 
     def _replace_reader(self) -> None:
         """Start the reader of the order, with the last server's release, and report the result to the deploy."""
@@ -320,7 +336,7 @@ class ServerRunner:
             self._reader = process
             self._reader_source = source
             if source is ReaderSource.MOUNT and process:
-                self._preload(self._last_release, process)
+                self._preload(self._last_release, process, has_reader=True)
         if source is ReaderSource.COPY:
             # The deploy migrates after this report, so the reader on the mount must be gone by then.
             self._wait_for_exits()
@@ -352,10 +368,14 @@ class ServerRunner:
         process = self._resume(_Step.COPY, release)
         return process is not None and self._await_success(process, is_outdated) and not is_outdated()
 
-    def _preload(self, old: Path, reader: subprocess.Popen[bytes]) -> None:
-        """Start the processes of the hold that the deploy has planned, and wait until they pause."""
+    def _preload(self, old: Path, gunicorn: subprocess.Popen[bytes], *, has_reader: bool) -> None:
+        """Start the processes of the hold that the deploy has planned, and wait until they pause.
+
+        `gunicorn` runs the `old` release, and shows how much memory the site needs.
+        """
         plan = read_text(layout.HOLD_PLAN)
-        if not plan or not has_memory_for(_PRELOADED_SIZE, like=reader.pid):
+        pairs = 2 if has_reader else 1
+        if not plan or not has_memory_for(pairs * _PRELOADED_SIZE, like=gunicorn.pid):
             return
         fields = json.loads(plan)
         new = old.with_name(fields["release"])
@@ -365,7 +385,7 @@ class ServerRunner:
         if new_manifest.get("can_pause") and new_manifest.get("shared") == old_manifest.get("shared"):
             self._preloaded[_Step.MIGRATE] = Preloaded(new, partial(_spawn_migrate, new), Point.CONNECTED)
             self._preloaded[_Step.SERVER] = Preloaded(new, partial(_spawn_server, new, self._second_socket))
-        if old_manifest.get("can_pause"):
+        if has_reader and old_manifest.get("can_pause"):
             self._preloaded[_Step.COPY] = Preloaded(old, partial(_spawn_copy, old, fields["aliases"]))
         self._await_pauses()
         if _Step.COPY in self._preloaded:

@@ -257,7 +257,7 @@ class Rollout:
             switch.begin()
             if moves_uploads:
                 move = partial(move_uploads, cluster, self.console, self.release)
-                switch.together("Moving the uploads and switching, while writes wait", move)
+                switch.together("Moving the uploads and switching, while requests wait", move)
             else:
                 self._switch(switch, migrations, trial)
             switch.complete(cluster.machines)
@@ -274,7 +274,7 @@ class Rollout:
             switch.together("Migrating, and starting the servers")
         elif migrations is not None and migrations.needs_hold:
             self.cluster.wait_until_healthy(self.cluster.running)
-            switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)
+            switch.together("Migrating and switching, while requests wait", aliases=migrations.aliases)
         elif switch.is_needed:
             switch.one_by_one(primary_first=migrations is not None, migrated=trial.migrated)
         else:

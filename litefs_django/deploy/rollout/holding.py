@@ -1,4 +1,4 @@
-"""Stops all writes of a site while its databases change (DESIGN.md, "A hold")."""
+"""Lets the requests of a site wait while its databases change (DESIGN.md, "A hold")."""
 
 from __future__ import annotations
 
@@ -16,14 +16,23 @@ from litefs_django.system.waiting import wait_for
 _REPLICATION_TIMEOUT = 5 * layout.MAX_WAIT  # seconds
 
 
-def can_serve_reads(machine: Machine) -> bool:
-    """Return True if a server runs, and can start a reader."""
+def _can_prepare(machine: Machine) -> bool:
+    """Return True if a server runs, beside which a reader and the preloaded processes can start."""
     facts = machine.facts
     return facts.serving == facts.current and not facts.is_too_old
 
 
 def serves_reads(cluster: Cluster) -> bool:
-    return all(can_serve_reads(machine) for machine in cluster.running if not machine.is_witness)
+    """Return True if the views in READS will be served during a hold. The running release decides that."""
+    servers = [machine for machine in cluster.running if not machine.is_witness]
+    return all(_can_prepare(machine) and machine.facts.has_reads for machine in servers)
+
+
+def describe_served(cluster: Cluster) -> str:
+    """Return a sentence that names the requests which do not wait during a hold."""
+    if serves_reads(cluster):
+        return "Static files and the views in READS are served meanwhile."
+    return "Only static files are served meanwhile."
 
 
 def primary_and_replicas(cluster: Cluster, machines: Sequence[Machine]) -> tuple[list[Machine], list[Machine]]:
@@ -41,9 +50,9 @@ def holding(
     *,
     release: str = "",
 ) -> Iterator[None]:
-    """Let writes wait during the block. No code of the site uses the databases with these aliases, by default all.
+    """Let requests wait during the block. No code of the site uses the databases with these aliases, by default all.
 
-    Read-only servers answer the other requests from copies. `release` serves afterwards, by default the current one.
+    Read-only servers answer READS from copies. `release` serves afterwards, by default the current one.
     """
 
     def start_on_mount(machine: Machine) -> str:
@@ -56,18 +65,19 @@ def holding(
 
     servers = [machine for machine in machines if not machine.is_witness]
     cluster.each(Machine.read_facts, servers, may_die=True)
-    able = [machine for machine in servers if can_serve_reads(machine)]
+    able = [machine for machine in servers if _can_prepare(machine)]
     on_mount = cluster.each(start_on_mount, able, may_die=True)
     cluster.each(lambda machine: machine.change("hold_workers"), servers, may_die=True)
     # The primary serves until the replicas have finished the requests that they forward.
     for group in reversed(primary_and_replicas(cluster, servers)):
         cluster.each(lambda machine: machine.change("hold_requests"), group, may_die=True)
-    readers = [machine for machine, state in on_mount.items() if state != "failed"]
+    readers = [machine for machine, state in on_mount.items() if state not in ("failed", "unneeded")]
     on_copies = cluster.each(start_on_copies, readers, may_die=True)
-    failed = [machine for machine in able if on_copies.get(machine) != "serving" and machine not in cluster.absent]
+    needing = [machine for machine in able if on_mount.get(machine) != "unneeded"]
+    failed = [machine for machine in needing if on_copies.get(machine) != "serving" and machine not in cluster.absent]
     if failed:
         console.note(
-            f"Warning: no read-only server runs on {names(failed)}, so reads wait there, too. See `litefs_deploy logs`."
+            f"Warning: no read-only server runs on {names(failed)}, so READS wait there, too. See `litefs_deploy logs`."
         )
     # After an error, the hold ends with the deploy's lock.
     yield

@@ -189,11 +189,11 @@ def _go_back(
     switch.begin()
     if way.names:
         call = Call.of_task(way.source, "unapply", {"known": known, "directory": intent.copy})
-        with console.step("Unapplying the migrations and switching, while writes wait"):
+        with console.step("Unapplying the migrations and switching, while requests wait"):
             change_data(cluster, console, history, primary, call, check_again)
             switch.verify()
     elif may_migrate:
-        switch.together("Switching, while writes wait", check_again)
+        switch.together("Switching, while requests wait", check_again)
     else:
         switch.one_by_one(needs_health=failed is None)
     if intent.copy:

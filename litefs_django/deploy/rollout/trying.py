@@ -17,12 +17,13 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import RELEASES, Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout.holding import serves_reads
+from litefs_django.deploy.rollout.holding import describe_served
 from litefs_django.deploy.rollout.switching import can_forward_page
 from litefs_django.system.json_records import from_json
 
 _MARGIN = 2  # an estimate can be wrong by this factor
 _LOCK_TIMEOUT = DEFAULT_FORWARDING_TIMEOUT / 2  # seconds; the default of "timeout" in db/backends/sqlite3/base.py
+_LONG_HOLD = 10.0  # seconds from which a deploy says how pages can be served meanwhile
 SHORT_LOCK = 2.0  # seconds; beside a longer transaction, waiting writes would take all threads
 
 
@@ -159,7 +160,8 @@ def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serv
         return None
     holds = found.needs_hold(keeps_serving=keeps_serving)
     if not found.is_measured:
-        warnings = ["the migrations may fail on the real database, and writes will wait for an unknown time."]
+        warnings = ["the migrations may fail on the real database, and requests will wait for an unknown time."]
+        console.note(f"{describe_served(cluster)}{_advise_reads(cluster)}")
     elif holds:
         warnings = _announce_hold(cluster, console, found.pause)
     else:
@@ -218,18 +220,19 @@ def report_rehearsal(cluster: Cluster, console: Console, release: Release, found
 
 def _announce_hold(cluster: Cluster, console: Console, seconds: float) -> list[str]:
     """Say how long visitors will wait. Return the warnings, which need the owner's approval."""
-    if serves_reads(cluster):
-        what = "writes"
-        console.note(f"Writes will wait for about {math.ceil(seconds)} s. Pages that only read are served meanwhile.")
-    else:
-        what = "requests"
-        console.note(
-            f"All requests will wait for about {math.ceil(seconds)} s: the running release cannot serve reads."
-        )
+    advice = _advise_reads(cluster) if seconds >= _LONG_HOLD else ""
+    console.note(f"Requests will wait for about {math.ceil(seconds)} s. {describe_served(cluster)}{advice}")
     if seconds * _MARGIN <= layout.MAX_WAIT:
         return []
     verb = "will" if seconds > layout.MAX_WAIT else "may"
-    return [f"some {what} {verb} fail. After {layout.MAX_WAIT} s, they get the status 503, and nothing is saved."]
+    return [f"some requests {verb} fail. After {layout.MAX_WAIT} s, they get the status 503, and nothing is saved."]
+
+
+def _advise_reads(cluster: Cluster) -> str:
+    """Return a further line that names READS, or "" if the site has them."""
+    if any(machine.facts.has_reads for machine in cluster.running):
+        return ""
+    return '\nTo keep pages available, list them in LITEFS["READS"], and deploy that first, without the migrations.'
 
 
 def _announce_lock(console: Console, found: Rehearsal) -> list[str]:
@@ -239,7 +242,7 @@ def _announce_lock(console: Console, found: Rehearsal) -> list[str]:
         return []
     return [
         f"a migration locks the database for about {math.ceil(found.lock)} s, so requests may fail with the status "
-        "500. Without --keep-serving, reads continue and writes wait."
+        "500. Without --keep-serving, they wait instead."
     ]
 
 

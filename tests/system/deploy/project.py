@@ -81,7 +81,11 @@ _FILES = {
         def texts(request):
             return JsonResponse(list(Entry.objects.values_list("text", flat=True)), safe=False)
 
+        def ping(request):
+            return JsonResponse({"id": Entry.objects.create(text="ping").pk})
+
         urlpatterns = [path("", index), path("texts/", texts), path("admin/", admin.site.urls)]
+        urlpatterns += [path("ping/", ping)]
         """,
     "litefs_deploy/public.Caddyfile": f"""
         {{% extends "public.Caddyfile" %}}

@@ -15,6 +15,7 @@ import pytest
 
 from litefs_django.jobs.cron_claims import MAX_SKEW
 from tests.support.machine import ROOT, wait_until
+from tests.system.deploy.crowd import Crowd
 from tests.system.deploy.machines import Machines, address
 from tests.system.deploy.project import (
     DOMAIN,
@@ -38,6 +39,7 @@ from tests.system.deploy.saved_site import (
     node_process,
     page,
     primary,
+    texts,
     turn_on,
     wait_for_problems,
 )
@@ -56,6 +58,11 @@ def report(request):
     return JsonResponse([count, Entry.objects.count()], safe=False)
 
 urlpatterns.append(path("report/", report))
+"""
+RELEASE_IN_READS = """
+from litefs_django.decorators import reads
+
+urlpatterns.append(path("release/", reads(lambda request: JsonResponse([RELEASE, Entry.objects.exists()], safe=False))))
 """
 
 
@@ -90,7 +97,7 @@ def test_new_code_and_reports(deployed: Project, machines: Machines) -> None:
 def test_migration_and_interrupted_rollback(deployed: Project, machines: Machines) -> None:
     turn_on(machines)
     with undisturbed(machines):
-        deployed.append(URLS, BROKEN_EXPORT)
+        deployed.append(URLS, BROKEN_EXPORT + RELEASE_IN_READS)
         deploy_migration(deployed, machines)
         check_web_server(machines)
         check_other_users(machines)
@@ -180,6 +187,7 @@ def readers(machines: Machines) -> Iterator[None]:
 def test_deploy_and_power_cuts_beside_readers(deployed: Project, machines: Machines) -> None:
     turn_on(machines)
     deployed.append(URLS, REPORT)
+    deployed.append("mysite/settings.py", 'LITEFS["READS"] = ["/report/"]')
     deployed.deploy()
     with readers(machines):
         with visitors(machines, 1, 2, 3) as visits:
@@ -196,7 +204,7 @@ def test_deploy_and_power_cuts_beside_readers(deployed: Project, machines: Machi
             for number in (1, 2, 3):
                 machines.cut_power(number)
             machines.boot(first)
-            wait_until(lambda: request(machines, first)[0] == 200, "it serves reads without a majority")
+            wait_until(lambda: request(machines, first, "/report/")[0] == 200, "it serves READS without a majority")
             machines.boot(second)
             wait_until(lambda: request(machines, second, text="again")[0] == 200, "two machines take writes")
 
@@ -289,40 +297,66 @@ def deploy_secret(project: Project, machines: Machines) -> None:
     wait_until(lambda: received(machines, "beat/second"), "the heartbeat has its new URL")
 
 
+@contextmanager
+def pings(machines: Machines) -> Iterator[None]:
+    """Request a GET view that writes during the block. Check that each request has succeeded, and has run once."""
+    with Crowd(machines, timeout=100) as crowd, crowd.arriving(1, "/ping/", 1, 2, 3) as visits:
+        yield
+    print(f"{len(visits)} GET requests that write, the longest took {max(it.seconds for it in visits):.1f} s\n")
+    assert [visit for visit in visits if visit.status != 200] == []
+    assert texts(machines, 1).count("ping") == len(visits)
+
+
 def deploy_migration(project: Project, machines: Machines) -> None:
+    """The running release has no READS."""
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")
     release = project.next_release()
     project.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION)
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["SCHEDULE"]["clearsessions"] = "2099-01-01"')
-    assert "Migrations: guestbook.0002_stars.\n  Writes: wait" in project.deploy("--dry-run")
-    with ThreadPoolExecutor() as threads:
+    assert "Migrations: guestbook.0002_stars.\n  Requests: wait" in project.deploy("--dry-run")
+    with pings(machines), ThreadPoolExecutor() as threads:
         deploy = threads.submit(project.deploy)
         first = primary(machines)
         try:
             while machines.ssh(first, "sleep 1; test -e /var/tmp/migrating").returncode:
                 assert not deploy.done(), deploy.result()
-            waiting = threads.submit(request, machines, first, text="has waited")
-            assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release - 1] * 3
-            assert not waiting.done()
+            waiting = [threads.submit(request, machines, first, text=text) for text in ("has waited", None)]
+            for number in (1, 2, 3):
+                assert request(machines, number, "/static/first.css") == (200, "first")
+                assert request(machines, number, "/litefs/serving")[0] == 200
+                machines.run(number, "test ! -e /var/lib/litefs-site/reader_copy -a ! -e /run/litefs-site/mount.socket")
+            assert not any(each.done() for each in waiting)
             assert "loaded" in machines.run(first, "cat /run/litefs-site/pause-*")  # the new server
             assert count_timers(machines, first) == 0
         finally:
             machines.run(first, GO)
-    assert json.loads(waiting.result()[1])["release"] == release
-    assert "Pages that only read are served meanwhile." in deploy.result()
+    assert [json.loads(each.result()[1])["release"] for each in waiting] == [release] * 2
+    assert "Only static files are served meanwhile." in deploy.result()
     assert "no read-only server" not in deploy.result()
     assert "a rollback" not in deploy.result()
     assert count_timers(machines, first) == 1
 
 
 def interrupt_rollback(project: Project, machines: Machines) -> None:
-    """The computer vanishes while the primary unapplies. All machines switch without it."""
+    """The computer vanishes while the primary unapplies. All machines switch without it.
+
+    The running release has a view with @reads, so readers answer that one.
+    """
     first = primary(machines)
-    assert "Migrations to unapply: guestbook.0002_stars." in project.deploy("rollback", "--dry-run")
+    plan = project.deploy("rollback", "--dry-run")
+    assert "Migrations to unapply: guestbook.0002_stars." in plan
+    assert "the views in READS are served" in plan
     with project.interrupted("rollback", "--accept-data-loss"):
         machines.wait_for(first, "test -e /var/tmp/migrating")
-    machines.run(first, GO)
+    with ThreadPoolExecutor() as threads:
+        try:
+            ping = threads.submit(request, machines, first, "/ping/")
+            assert [request(machines, number, "/release/") for number in (1, 2, 3)] == [(200, "[2, true]")] * 3
+            assert not ping.done()
+        finally:
+            machines.run(first, GO)
+    assert ping.result()[0] == 200
     for number in (1, 2, 3):
         machines.wait_for(number, "grep -q ^serving /run/litefs-site/server")
         assert page(machines, number)["release"] == 1
