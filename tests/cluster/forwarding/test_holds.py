@@ -23,6 +23,7 @@ from tests.support.local_server import LocalServer
 from tests.support.machine import SECRET
 from tests.support.pages import add_author, authors, ran_on
 
+PAGES = 100  # more than a worker runs at once
 # The tunnel would lead past the proxy. Prints a line for each attempt after FORWARDING_TIMEOUT.
 CONFIG = """
 import os
@@ -68,7 +69,7 @@ def https_proxy(directory: Path) -> LocalServer:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("worker", ["wsgi", pytest.param("asgi", marks=pytest.mark.exhaustive)])
-def test_a_replica_holds_writes_beyond_its_timeout(
+def test_a_replica_holds_requests_beyond_its_timeout(
     cluster: Cluster, serve: Serve, directory: Path, worker: str
 ) -> None:
     primary, replica = cluster.primary, cluster.replica
@@ -77,14 +78,15 @@ def test_a_replica_holds_writes_beyond_its_timeout(
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         listener.bind(str(directory / "site"))
-        listener.listen()
+        listener.listen(1000)
         room = stack.enter_context(closing(WaitingRoom(listener, directory / "server")))
         room.open()
         url = stack.enter_context(https_proxy(directory)).url.replace("http://127.0.0.1", "https://localhost")
         options = [f"--config={directory}/config.py"]
-        serve(worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=3)
-        threads = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
-        replies = [threads.submit(add_author, replica, name) for name in names]
+        serve(worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=3, READS=["/authors/"])
+        threads = stack.enter_context(ThreadPoolExecutor(PAGES + len(names) + 1))
+        replies = [threads.submit(replica.fetch, "GET", "/who/") for _ in range(PAGES)]
+        replies += [threads.submit(add_author, replica, name) for name in names]
         replies.append(threads.submit(replica.fetch, "POST", "/swallow/", bytes(3_000_000)))
         replica.wait_for_line("still held")
         assert authors(replica) == []

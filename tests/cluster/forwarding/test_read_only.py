@@ -1,4 +1,4 @@
-"""The server that answers reads during a migration, on the mount and on a copy."""
+"""The server that answers READS during a migration, on the mount and on a copy."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WRITING = [
 @pytest.mark.slow
 @uvicorn_is_slow
 @pytest.mark.parametrize("source", ["mount", "copy"])
-def test_reads_are_answered_and_writes_wait(
+def test_reads_are_answered_and_other_requests_wait(
     cluster: Cluster, serve: Serve, server: str, source: str, tmp_path: Path
 ) -> None:
     node, path = cluster.primary, cluster.primary.database()
@@ -45,24 +45,22 @@ def test_reads_are_answered_and_writes_wait(
         node,
         django={"MIDDLEWARE": MIDDLEWARE, "DATABASE": database, "ROOT_URLCONF": URLS},
         READ_YOUR_WRITES_TIMEOUT=0.1,
+        READS=["/authors/", "/cached/", "/marked/", "/raw-write/", "/session/", "/template/", "/write/*"],
     )
 
     assert authors(node) == ["old"]
     assert ran_on(node.fetch("POST", "/search/?name=", b"")) == node.name
     assert [node.fetch("GET", "/cached/?key=read-only").json["found"] for _ in range(2)] == [None, None]
-    assert [node.fetch("GET", f"/litefs/{check}").status for check in ("serving", "readiness")] == [200, 503]
     raw_writes = ["/raw-write/"] if source == "copy" else []
     for reply in (
         node.fetch("POST", "/post/", {"name": "new"}),
         node.fetch("GET", "/authors/", None, [cookie_ahead()]),
         node.fetch("GET", "/marked/?name=new"),
         node.fetch("GET", "/litefs/liveness"),
+        node.fetch("GET", "/outside-of-reads/"),
+        # These views are stopped at their write, and start again on the next server.
+        *(node.fetch("GET", page) for page in [*WRITING, *raw_writes]),
     ):
         assert_not_saved(reply)
         assert reply.get(MUST_WAIT)
-    # These views have started, so nothing may invite a second start.
-    for page in [*WRITING, *raw_writes]:
-        reply = node.fetch("GET", page)
-        assert (reply.status, reply.get("Retry-After"), reply.get(MUST_WAIT)) == (503, None, None), page
-        assert "<h1>Read-only</h1>" in reply.text
     assert select(path, "SELECT name FROM cluster_author") == ["old"]

@@ -229,6 +229,20 @@ def test_responses(machine: Machine, state: str) -> None:
             assert response.read() == b"last\n"
 
 
+def test_a_page_is_sent_to_another_machine_once(machine: Machine) -> None:
+    """The other machine breaks its connection after the page has arrived, as it does if it reboots."""
+    machine.replace("respond peer", "log\nroute {\nabort /charge\nrespond peer\n}")
+    machine.start()
+    wait_until(lambda: machine.page() == b"peer", "Caddy passes visitors on")
+    with machine.request("/charge") as response:
+        assert response.status == 502
+    assert machine.page("/last") == b"peer"
+    log = machine.directory / "log"
+    wait_until(lambda: '"/last"' in log.read_text(), "the log is complete")
+    arrivals = [line for line in log.read_text().splitlines() if "http.log.access" in line and '"/charge"' in line]
+    assert len(arrivals) == 1
+
+
 @pytest.mark.parametrize("way", ["short", "long"])
 def test_a_broken_download_is_an_error(machine: Machine, way: str) -> None:
     grant_lease(machine.directory)

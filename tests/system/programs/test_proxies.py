@@ -115,9 +115,9 @@ def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
         assert {proxy.fetch("GET", "/has/?name=x", headers=upgrade).json["node"] for _ in site.nodes} == {new.name}
 
 
-def test_public_pages_without_a_majority(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_reads_without_a_majority(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """No node passes the health check, so each proxy uses the last one nevertheless."""
-    site = make_cluster(server="gunicorn", django=SETTINGS, READS=[], FORWARDING_TIMEOUT=1)
+    site = make_cluster(server="gunicorn", django=SETTINGS, READS=["/has/"], FORWARDING_TIMEOUT=1)
     with site, ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(program, site.nodes, tmp_path / program)) for program in PROGRAMS]
         haproxy = proxies[0]
@@ -136,15 +136,22 @@ def shows_page(proxy: Proxy) -> bool:
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_only_failed_connections_are_repeated(program: str, tmp_path: Path) -> None:
-    """A GET that has arrived may have charged a card. The first node is down."""
+    """A GET that has arrived may have charged a card. The first node is down.
+
+    The others keep their connections open, because some proxies repeat a request whose reused connection breaks.
+    """
     arrived = []
 
     class Server(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
         def do_GET(self) -> None:
             if self.path == "/unanswered/":
                 arrived.append(self.path)
+                self.close_connection = True
             else:
-                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + self.rfile.read(int(self.headers["Content-Length"] or 0)))
+                body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+                self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
 
         do_POST = do_GET  # noqa: N815
 
@@ -153,5 +160,6 @@ def test_only_failed_connections_are_repeated(program: str, tmp_path: Path) -> N
         nodes: Any = [SimpleNamespace(address="127.0.0.1", port=port) for port in ports]
         with Proxy(program, nodes, tmp_path) as proxy:
             assert [proxy.fetch("POST", "/", b"form").body for _ in range(6)] == [b"form"] * 6
+            assert [proxy.fetch("GET", "/").status for _ in range(6)] == [200] * 6
             assert {proxy.fetch("GET", "/unanswered/").status for _ in range(3)} <= {502, 504}
     assert len(arrived) == 3

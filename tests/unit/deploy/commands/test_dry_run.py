@@ -27,10 +27,10 @@ def test_the_release_is_compared_with_the_applied_migrations(checkout: Checkout)
     answers = f"case $script in *--task=read_state*) cat state ;; *'status a'?) echo '{json.dumps(status)}' ;; esac"
     checkout.add({"../machine/ssh": answers, "../machine/state": state, "../machine/facts": "service=active"})
     checkout.add({"shop/migrations/__init__.py": "", "shop/migrations/0001_item.py": MIGRATION})
-    assert "Migrations: shop.0001_item.\n  Writes: continue, unless" in checkout.deploy("--dry-run").stdout
+    assert "Migrations: shop.0001_item.\n  Requests: continue, unless" in checkout.deploy("--dry-run").stdout
     checkout.add({"shop/migrations/0001_item.py": 'Migration.operations += [m.DeleteModel("Item")]'})
     plan = checkout.deploy("--dry-run").stdout
-    assert "Writes: wait" in plan
+    assert "Requests: wait" in plan
     assert "a rollback will not be possible: shop.0001_item deletes data" in plan
     (checkout.machine / "state").unlink()
-    assert "Migrations and writes: unknown" in checkout.deploy("--dry-run").stdout
+    assert "Migrations and requests: unknown" in checkout.deploy("--dry-run").stdout

@@ -46,7 +46,7 @@ def test_plan(
     print(plan)
     assert (code, vars(world)) == (0, vars(start) | {"log": ["the last checks"]})
     owner.run(world, command)
-    assert ("Writes: wait" in plan) == ("web1 hold_requests" in world.log)
+    assert ("Requests: wait" in plan) == ("web1 hold_requests" in world.log)
     if command == RESTORE:
         assert "as of 2020-12-24 17:59:00 JST" in plan
     else:

@@ -139,6 +139,7 @@ class Hold:
             (directory / release).mkdir()
             (directory / release / "release.json").write_text('{"can_pause": true}')
         layout.CURRENT.symlink_to("old")
+        layout.RUN.mkdir()
         layout.GENERATION.write_text("1")
         layout.LOCK_TOKEN.touch()
         layout.HOLD_PLAN.write_text('{"release": "new", "aliases": null}')
@@ -182,6 +183,24 @@ def test_the_releases_that_are_preloaded(
 ) -> None:
     (tmp_path / release / "release.json").write_text(json.dumps(manifest))
     assert hold.start_reader(ReaderSource.MOUNT) == status
+    assert [each.release.name for each in hold.preloaded] == preloaded
+
+
+@pytest.mark.parametrize(
+    ("has_reads", "status", "preloaded"),
+    [(True, "mount preloaded", ["new", "new", "old", "old"]), (False, "mount unneeded", ["new", "new"])],
+)
+def test_only_a_site_with_reads_gets_a_reader(
+    hold: Hold, tmp_path: Path, has_reads: bool, status: str, preloaded: list[str]
+) -> None:
+    """The running release decides, because the reader would have its code."""
+    layout.reads_marker(tmp_path / ("old" if has_reads else "new")).touch()
+    layout.HOLD_READER.write_text(ReaderSource.MOUNT)
+    hold.runner._order = hold.runner._receive_order()
+    hold.runner._server = Mock()
+    hold.runner._announce_server()
+    assert layout.READER_STATUS.read_text() == status
+    assert (hold.runner._reader is not None) == has_reads
     assert [each.release.name for each in hold.preloaded] == preloaded
 
 

@@ -230,6 +230,20 @@ def test_balancers_keep_a_machine_whose_requests_wait(
     assert layout.PAUSED.exists() == is_paused
 
 
+def test_a_long_pause_lasts_as_long_as_its_deploy(reporter: Reporter, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(return_value=1)
+    monkeypatch.setattr("litefs_django.deploy.on_machine.reporter.time", Mock(monotonic=clock))
+    layout.LOCK_TOKEN.touch()
+    reporter.set_server("held", layout.CURRENT, is_held=True)
+    assert layout.PAUSED.exists()
+    clock.return_value += 600
+    reporter.report_server()
+    assert layout.PAUSED.exists()
+    layout.LOCK_TOKEN.unlink()
+    reporter.report_server()
+    assert not layout.PAUSED.exists()
+
+
 @pytest.mark.parametrize(("marker", "has_server", "starts"), [("2", True, 0), ("1", True, 1), ("2", False, 1)])
 def test_a_migrated_replica_skips_litefs_migrate(
     marker: str, has_server: bool, starts: int, reporter: Reporter, monkeypatch: pytest.MonkeyPatch

@@ -21,12 +21,13 @@ FIGURES = {"is_measured": True, "seconds": 1.0, "pause": 9.5, "lock": 1.0, "spac
 def rehearse(
     *,
     free: int = 2 << 30,
-    has_reader: bool = True,
+    has_reads: bool = False,
+    state: str = "serving",
     keeps_serving: bool = False,
     **found: Any,
 ) -> Any:
-    """Return whether writes are held, whether the user is asked, and the notes."""
-    facts = Facts(current="a", server_state="serving" if has_reader else "failed", server_release="a")
+    """Return whether requests are held, whether the user is asked, and the notes."""
+    facts = Facts(current="a", server_state=state, server_release="a", has_reads=has_reads)
     machine, console = Mock(is_witness=False, facts=facts), Mock()
     machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist
@@ -44,11 +45,13 @@ def rehearse(
 @pytest.mark.parametrize(
     ("options", "holds", "asks", "text"),
     [
-        ({}, True, False, "Writes will wait for about 10 s. Pages that only read are served"),
-        ({"pause": 31}, True, True, "some writes may fail"),
-        ({"pause": 61, "has_reader": False}, True, True, "some requests will fail"),
+        ({}, True, False, "Requests will wait for about 10 s. Only static files"),
+        ({"has_reads": True}, True, False, "the views in READS are served"),
+        ({"has_reads": True, "state": "failed"}, True, False, "Only static files"),
+        ({"pause": 31}, True, True, "some requests may fail"),
+        ({"pause": 61}, True, True, "some requests will fail"),
         ({"are_additions": True}, False, False, "The running release serves"),
-        ({"are_additions": True, "lock": 8}, True, False, "Writes will wait"),
+        ({"are_additions": True, "lock": 8}, True, False, "Requests will wait"),
         ({"keeps_serving": True, "lock": 8}, False, True, "locks the database for about 8 s"),
         ({"is_measured": False, "untried": ["it runs git."]}, True, True, "a.0002 (not tried)\nWarning: it runs git."),
         ({"untried": ["the page / was not tried."]}, True, False, "Warning: the page / was not tried."),
@@ -58,6 +61,14 @@ def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) 
     *decisions, notes = rehearse(**options)
     assert decisions == [holds, asks]
     assert text in notes
+
+
+@pytest.mark.parametrize(
+    ("options", "advises"),
+    [({}, False), ({"pause": 20}, True), ({"is_measured": False}, True), ({"pause": 20, "has_reads": True}, False)],
+)
+def test_a_long_hold_names_the_setting(options: dict[str, Any], advises: bool) -> None:
+    assert ('LITEFS["READS"]' in rehearse(**options)[2]) == advises
 
 
 def test_lack_of_disk_space() -> None:
