@@ -59,10 +59,10 @@ class Preloaded:
 def has_memory_for(count: int, *, like: int) -> bool:
     """Return True if so many processes fit into the free memory, each like the one with this id and its children."""
     pages = sum(process.resident_pages for process in read_processes() if like in (process.pid, process.parent))
-    return count * pages * os.sysconf("SC_PAGESIZE") < _free_memory()
+    return count * pages * os.sysconf("SC_PAGESIZE") < free_memory()
 
 
-def _free_memory() -> int:
+def free_memory() -> int:
     """Return the bytes that new processes can use. A container may see more in /proc than it has."""
     (kilobytes,) = re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())
     free = 1024 * int(kilobytes)

@@ -21,14 +21,16 @@ from typing import Any
 from litefs_django.cluster.peers.applications import MUST_WAIT
 from litefs_django.deploy import layout
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
+from litefs_django.deploy.on_machine.preloading import free_memory
 from litefs_django.forwarding.wire import holds
 from litefs_django.forwarding.wire.signing import HOP
 from litefs_django.ipc import overload
 from litefs_django.server.request_head import parse_head
 from litefs_django.system.paths import exists
 
-_MAX_PAGES = 4000  # waiting requests; each one also takes memory in Caddy
-_MAX_FORMS = 1000
+_PLACES = 1000  # for waiting forms, and at least as many for pages
+_MAX_PAGES = 5000
+_PAGE_MEMORY = 512 * 1024  # free bytes for each place of a page; Caddy uses about half of them
 _TURNS = 64  # requests of each kind that the next server gets at once; it would refuse part of a whole crowd
 _LONGEST_TURN = 0.5  # seconds after which a request no longer counts, so that slow views cannot stop the others
 _MAX_BODY = 64 * 1024  # bytes; a larger body stays in the socket, and no reader gets the request
@@ -70,8 +72,8 @@ class _Request:
 class _Queue:
     """The requests of one kind. Pages and forms have one each, so that neither takes the other's places."""
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
+    def __init__(self) -> None:
+        self.limit = _PLACES
         self.waiting = 0
         self.turns = asyncio.Semaphore(_TURNS)
 
@@ -93,8 +95,8 @@ class WaitingRoom:
         self._loop = asyncio.new_event_loop()
         self._has_server: asyncio.Future[bool] | None = None  # None while the room is not open
         self._visits: set[asyncio.Task[None]] = set()  # one for each accepted connection
-        self._pages = _Queue(_MAX_PAGES)
-        self._forms = _Queue(_MAX_FORMS)
+        self._pages = _Queue()
+        self._forms = _Queue()
         listener.setblocking(False)
         self._thread = threading.Thread(target=self._loop.run_forever, name="waiting-room", daemon=True)
         self._thread.start()
@@ -126,6 +128,7 @@ class WaitingRoom:
     async def _open(self) -> None:
         if self._has_server is None:
             self._has_server = self._loop.create_future()
+            self._pages.limit = min(max(_PLACES, free_memory() // _PAGE_MEMORY), _MAX_PAGES)
         self._loop.add_reader(self._listener, self._accept, self._has_server)
 
     async def _release(self, *, has_server: bool) -> None:

@@ -243,6 +243,19 @@ def test_a_page_is_sent_to_another_machine_once(machine: Machine) -> None:
     assert len(arrivals) == 1
 
 
+def test_the_long_way_keeps_the_target_and_a_web_socket(machine: Machine) -> None:
+    machine.be_own_peer()
+    machine.start()
+    wait_until(lambda: machine.checks > 1, "Caddy has the result of a check")
+    target = "/a%20page/?q=1&r=%20"
+    assert (machine.page(target), machine.last_target) == (b"own", target)
+    web_socket = machine.connect()
+    web_socket.sendall(b"GET /socket HTTP/1.1\r\nHost: site.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+    assert web_socket.recv(1000).startswith(b"HTTP/1.1 101")
+    web_socket.sendall(b"echo\n")
+    assert web_socket.recv(1000) == b"echo\n"
+
+
 @pytest.mark.parametrize("way", ["short", "long"])
 def test_a_broken_download_is_an_error(machine: Machine, way: str) -> None:
     grant_lease(machine.directory)

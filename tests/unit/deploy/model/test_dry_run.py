@@ -47,6 +47,7 @@ def test_plan(
     assert (code, vars(world)) == (0, vars(start) | {"log": ["the last checks"]})
     owner.run(world, command)
     assert ("Requests: wait" in plan) == ("web1 hold_requests" in world.log)
+    assert ("READS" in plan) == ("Requests: wait" in plan and start.has_reads("web1"))
     if command == RESTORE:
         assert "as of 2020-12-24 17:59:00 JST" in plan
     else:

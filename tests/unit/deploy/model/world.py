@@ -22,6 +22,7 @@ from litefs_django.litefs.install import binary
 DOMAIN = "site.test"
 # The migrations of each version of the code. A and Z serve first. F does not start, and neither does G.
 MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": ["credit"], "G": ["credit", "python"]}
+WITH_READS = {"B", "Z"}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public"}
 _UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
@@ -309,6 +310,10 @@ class World:
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
 
+    def has_reads(self, name: str) -> bool:
+        current = self.disks[name].current
+        return bool(current) and code_of(current) in WITH_READS
+
     def facts(self, name: str) -> str:
         disk, state = self.disks[name], self.server(name)
         releases = " ".join(sorted(disk.releases))
@@ -320,6 +325,7 @@ class World:
             **{"current": disk.current, "previous": disk.previous, "last_served": disk.unswitched},
             **{"generation": disk.generation, "intent": disk.intent, "started": disk.started},
             "formats": " ".join(f"{id}:{self.format(id)}" for id in sorted(disk.releases)),
+            "reads": "yes" if self.has_reads(name) else "",
             "certificates": "yes",
             "is_locked": "yes" if disk.is_locked else "",
             "fingerprint": disk.started and manifest(disk.started)["fingerprint"],
@@ -409,6 +415,10 @@ class World:
                 disk.copies |= {it for other in self.disks.values() for it in other.copies if _name(it) == arguments[0]}
             case "needs_update":
                 return "" if disk.is_updated else "yes"
+            case "start_reader" if not self.has_reads(name):
+                if arguments[0] != "mount":
+                    self.wrongs.add("a site without READS gets a reader")
+                return "unneeded"
             case "start_reader":
                 # Only the first machine has the memory for preloading.
                 return "preloaded" if (name, arguments[0]) == ("web1", "mount") else "serving"
@@ -480,6 +490,8 @@ class World:
                 self.undone.add(migration)
         for file in arguments["files"] if task == "import_restored" else ():
             self.import_restored(name, file)
+        if task == "copy_for_reading" and not self.has_reads(name):
+            self.wrongs.add("a site without READS gets a copy for a reader")
         if task == "rehearse_restored" and self.fails_on_restored_data:
             raise Failed("needs a row")
         if task == "restore_kept" and arguments["name"] not in map(_name, self.disks[name].copies):

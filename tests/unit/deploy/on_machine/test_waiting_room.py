@@ -129,6 +129,16 @@ def test_pages_leave_room_for_forms(room: WaitingRoom, send: Send) -> None:
     assert (page.result()[0], form.result()[0]) == (200, 200)
 
 
+@pytest.mark.parametrize(("megabytes", "places"), [(100, 1000), (1000, 2000), (16_000, 5000)])
+def test_more_pages_wait_with_more_memory(
+    room: WaitingRoom, monkeypatch: pytest.MonkeyPatch, megabytes: int, places: int
+) -> None:
+    monkeypatch.setattr(waiting_room, "free_memory", lambda: megabytes << 20)
+    room.release(has_server=False)
+    room.open()
+    assert room._pages.limit == places
+
+
 def send_page(directory: Path, stack: ExitStack, path: str = "/page") -> socket.socket:
     connection = stack.enter_context(unix_socket.connect(directory / "site", 60))
     connection.sendall(f"GET {path} HTTP/1.1\r\n\r\n".encode())
