@@ -125,7 +125,7 @@ class _Site:
             finally:
                 stop.set()
         self._figures.add(f"{name}: writes wait, s", self._size, max(writer.result() for writer in writers))
-        self._figures.add(f"{name}: reads wait, s", self._size, reader.result())
+        self._figures.add(f"{name}: pages wait, s", self._size, reader.result())
 
 
 def _visit(machines: Machines, number: int, text: str | None, stop: threading.Event) -> float:

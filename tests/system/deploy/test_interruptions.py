@@ -74,6 +74,7 @@ def test_random_interruptions(project: Project, machines: Machines) -> None:
         "mysite/settings.py", 'DATABASES["other"] = {**DATABASES["default"], "NAME": BASE_DIR / "o.sqlite3"}'
     )
     project.append(URLS, VIEW)
+    project.append("mysite/settings.py", 'LITEFS = {"ENABLED": False, "READS": ["/rows/"]}')  # for pinned machines
     project.deploy(*FIRST, "--backup=file:///shared", "--no-copy-data")
     project.append(MODELS, "    credit = models.IntegerField(default=0)")
     project.manage("makemigrations", "--name=credit")

@@ -23,8 +23,8 @@ for _ in range({MEGABYTES // 10}):
 
 
 def unexpected_failures(visits: Visits) -> list[tuple[int, int, str]]:
-    """Writes may be refused after a minute. A read that fails has waited, which the test checks."""
-    may_refuse = visits.longest_write >= 60
+    """Requests may be refused after a minute."""
+    may_refuse = max(visits.longest_write, visits.longest_read) >= 60
     return [it for it in visits.failures if not (may_refuse and it[1] == 503 and "Nothing was saved" in it[2])]
 
 
@@ -42,12 +42,13 @@ def test_a_column_and_shrinking(deployed: Project, machines: Machines) -> None:
     machines.run(2, "rm /usr/local/bin/df")
 
     with visitors(machines, 1, 2, 3) as visits:
-        found = re.search(r"Writes will wait for about (\d+) s", deployed.deploy("--noinput"))
+        found = re.search(r"Requests will wait for about (\d+) s", deployed.deploy("--noinput"))
     assert found is not None
     assert unexpected_failures(visits) == []
-    assert visits.longest_read < 10
     assert visits.longest_write / 2 <= int(found[1]) <= visits.longest_write * 2
 
+    deployed.append("mysite/settings.py", 'LITEFS["READS"] = ["/"]')
+    deployed.deploy()
     assert "are unused. SQLite reuses this space" in deployed.deploy("status")
     before = database_size(machines, 1)
     with visitors(machines, 1, 2, 3) as visits:
