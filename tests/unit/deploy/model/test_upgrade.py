@@ -57,7 +57,7 @@ def test_an_interrupted_upgrade_can_run_again(owner: Owner, count: int, code: st
 def test_the_nodes_stop_only_with_approval(owner: Owner, monkeypatch: pytest.MonkeyPatch, format: int) -> None:
     world = deployed_with(format)
     plan = owner.run(world, "B --dry-run")[1]
-    assert ("Migrations: credit." if format == LAST else "Migrations and writes: unknown") in plan
+    assert ("Migrations: credit." if format == LAST else "Migrations and requests: unknown") in plan
     assert "so the deploy stops all nodes" in plan
     monkeypatch.setattr(Console, "confirm", Mock(side_effect=DeployError("Canceled.")))
     code, output = owner.run(world, "B")

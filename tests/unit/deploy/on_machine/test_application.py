@@ -3,14 +3,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from django.core.signals import got_request_exception
+from django.http import HttpResponse
 from django.test import Client
 
+from litefs_django.decorators import reads
 from litefs_django.deploy.layout import MAX_WAIT
 from litefs_django.deploy.on_machine import application
+from litefs_django.forwarding import routing
 
 AGES = pytest.mark.parametrize(("age", "runs"), [(MAX_WAIT - 10, True), (MAX_WAIT + 10, False)])
 
@@ -47,6 +51,17 @@ def test_asgi_request_that_has_waited(age: int, runs: bool) -> None:
     headers = [(b"x-request-start", b"%d" % (time.time() - age)), (b"x-forwarded-for", b"192.0.2.1")]
     asyncio.run(application.asgi(f"{__name__}.asgi_site")({"type": "http", "headers": headers}, None, send))
     assert sent[-1]["body"].startswith(b"192.0.2.1" if runs else b"Nothing was saved")
+
+
+@pytest.mark.parametrize("source", ["", "setting", "decorator"])
+def test_a_server_reports_reads(source: str, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LITEFS_READS_FILE", str(tmp_path / "reads"))
+    monkeypatch.setattr(routing, "_in_use", set())
+    settings.LITEFS = {**settings.LITEFS, "READS": ["/blog/*"] if source == "setting" else []}
+    if source == "decorator":
+        reads(lambda request: HttpResponse())
+    application.wsgi(f"{__name__}.wsgi_site")
+    assert (tmp_path / "reads").exists() == bool(source)
 
 
 def test_an_error_page_that_fails(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
