@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import queue
+import re
 import resource
 import shutil
 import signal
@@ -241,6 +242,14 @@ def test_a_page_is_sent_to_another_machine_once(machine: Machine) -> None:
     wait_until(lambda: '"/last"' in log.read_text(), "the log is complete")
     arrivals = [line for line in log.read_text().splitlines() if "http.log.access" in line and '"/charge"' in line]
     assert len(arrivals) == 1
+
+
+def test_the_public_file_fits_the_other_file_of_the_last_release(machine: Machine) -> None:
+    """A rollback loads the two together. Caddy would not start without one of these snippets."""
+    text = (machine.directory / "public.Caddyfile").read_text()
+    imported = set(re.findall(r"^\s*import (\w+)$", text, re.MULTILINE))
+    own = set(re.findall(r"^\((\w+)\) {", text, re.MULTILINE))
+    assert imported - own <= {"to_node", "to_server", "server_headers", "static_files"}
 
 
 def test_the_long_way_keeps_the_target_and_a_web_socket(machine: Machine) -> None:
