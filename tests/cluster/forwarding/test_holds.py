@@ -83,7 +83,9 @@ def test_a_replica_holds_requests_beyond_its_timeout(
         room.open()
         url = stack.enter_context(https_proxy(directory)).url.replace("http://127.0.0.1", "https://localhost")
         options = [f"--config={directory}/config.py"]
-        serve(worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=3, READS=["/authors/", "/ping/"])
+        serve(
+            worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=3, READS=["/authors/", "/ping/"]
+        )
         threads = stack.enter_context(ThreadPoolExecutor(PAGES + len(names) + 1))
         replies = [threads.submit(replica.fetch, "GET", "/who/") for _ in range(PAGES)]
         replies += [threads.submit(add_author, replica, name) for name in names]

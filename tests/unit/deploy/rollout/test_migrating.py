@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.facts import Facts
+from litefs_django.deploy.on_machine import rehearsal
 from litefs_django.deploy.rollout import rollback, trying
 
 FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": {}, "are_additions": False}
@@ -69,6 +72,14 @@ def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) 
 )
 def test_a_long_hold_names_the_setting(options: dict[str, Any], advises: bool) -> None:
     assert ('LITEFS["READS"]' in rehearse(**options)[2]) == advises
+
+
+def test_a_hold_without_a_reader_is_shorter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layout, "RUN", tmp_path)
+    monkeypatch.setattr(layout, "CURRENT", tmp_path / "a")
+    without_reader = rehearsal._restart_seconds(1, is_preloaded=False)
+    layout.reads_marker(layout.CURRENT).touch()
+    assert without_reader < rehearsal._restart_seconds(1, is_preloaded=False)
 
 
 def test_lack_of_disk_space() -> None:
