@@ -97,7 +97,7 @@ class _Site:
         self._project.manage("makemigrations", answers="y\n")
         with self._visiting(MIGRATION):
             output = self.run("with a hold", "--noinput")
-        assert "while writes wait" in output
+        assert "while requests wait" in output
 
     def restore(self) -> None:
         moment = datetime.now(UTC).isoformat(" ", "seconds")
@@ -125,7 +125,7 @@ class _Site:
             finally:
                 stop.set()
         self._figures.add(f"{name}: writes wait, s", self._size, max(writer.result() for writer in writers))
-        self._figures.add(f"{name}: reads wait, s", self._size, reader.result())
+        self._figures.add(f"{name}: pages wait, s", self._size, reader.result())
 
 
 def _visit(machines: Machines, number: int, text: str | None, stop: threading.Event) -> float:

@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import queue
+import re
 import resource
 import shutil
 import signal
@@ -227,6 +228,41 @@ def test_responses(machine: Machine, state: str) -> None:
             assert response.readline() == b"first\n"
             machine.last_lines.put(b"last\n")
             assert response.read() == b"last\n"
+
+
+def test_a_page_is_sent_to_another_machine_once(machine: Machine) -> None:
+    """The other machine breaks its connection after the page has arrived, as it does if it reboots."""
+    machine.replace("respond peer", "log\nroute {\nabort /charge\nrespond peer\n}")
+    machine.start()
+    wait_until(lambda: machine.page() == b"peer", "Caddy passes visitors on")
+    with machine.request("/charge") as response:
+        assert response.status == 502
+    assert machine.page("/last") == b"peer"
+    log = machine.directory / "log"
+    wait_until(lambda: '"/last"' in log.read_text(), "the log is complete")
+    arrivals = [line for line in log.read_text().splitlines() if "http.log.access" in line and '"/charge"' in line]
+    assert len(arrivals) == 1
+
+
+def test_the_public_file_fits_the_other_file_of_the_last_release(machine: Machine) -> None:
+    """A rollback loads the two together. Caddy would not start without one of these snippets."""
+    text = (machine.directory / "public.Caddyfile").read_text()
+    imported = set(re.findall(r"^\s*import (\w+)$", text, re.MULTILINE))
+    own = set(re.findall(r"^\((\w+)\) {", text, re.MULTILINE))
+    assert imported - own <= {"to_node", "to_server", "server_headers", "static_files"}
+
+
+def test_the_long_way_keeps_the_target_and_a_web_socket(machine: Machine) -> None:
+    machine.be_own_peer()
+    machine.start()
+    wait_until(lambda: machine.checks > 1, "Caddy has the result of a check")
+    target = "/a%20page/?q=1&r=%20"
+    assert (machine.page(target), machine.last_target) == (b"own", target)
+    web_socket = machine.connect()
+    web_socket.sendall(b"GET /socket HTTP/1.1\r\nHost: site.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+    assert web_socket.recv(1000).startswith(b"HTTP/1.1 101")
+    web_socket.sendall(b"echo\n")
+    assert web_socket.recv(1000) == b"echo\n"
 
 
 @pytest.mark.parametrize("way", ["short", "long"])
