@@ -128,11 +128,6 @@ def _saves_session(request: HttpRequest) -> bool:
     return site_conf.writes_session_in_each_request() and settings.SESSION_COOKIE_NAME in request.COOKIES
 
 
-def will_write(request: HttpRequest, route: Route) -> bool:
-    """Return True if it is known before the view that the request needs a primary."""
-    return (route.is_write and not route.may_run_on_replica) or _saves_session(request)
-
-
 def _find_view(request: HttpRequest) -> object:
     """Look up the view in ROOT_URLCONF. No middleware has set `request.urlconf` or the language yet."""
     language = translation.get_language_from_path(request.path_info) if settings.USE_I18N else None

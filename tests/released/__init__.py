@@ -27,6 +27,7 @@ RELEASES = (
     "5f22fe77",  # adds the ids of forwarded requests, and version 2 of the spool
     "8120c6c5",  # removes those ids
     "124945e0",  # gives each node Raft's files
+    "b776dae9",  # the last one whose claims of cron jobs have no token
 )
 LAST = "5f22fe77"  # the release that tests and benchmarks run beside this code
 

@@ -78,7 +78,7 @@ def _may_run(request: HttpRequest) -> Steps[bool]:
     route = routing.find_route(request, settings.reads, settings.writes)
     if route.may_run_on_replica:
         return (yield from _wait_for_own_writes(request))
-    if route.starts_once or not routing.is_static(request):
+    if route.is_write or not routing.is_static(request):
         return False
     # Caddy cannot serve those in a shared directory.
     is_file: bool = yield ReadMount(partial(routing.is_file, request))

@@ -79,17 +79,15 @@ def test_a_pattern_matches_the_whole_path(rf: RequestFactory) -> None:
 
 
 def test_sessions_that_are_saved_in_each_request(rf: RequestFactory, settings: Any) -> None:
-    def route(cookie: str) -> tuple[Route, bool]:
-        request = rf.get("/", headers={"Cookie": cookie})
-        found = routing.find_route(request, ["*"], ())
-        return found, routing.will_write(request, found)
+    def route(cookie: str) -> Route:
+        return routing.find_route(rf.get("/", headers={"Cookie": cookie}), ["*"], ())
 
-    assert route("sessionid=a") == (READ, False)
+    assert route("sessionid=a") == READ
     settings.SESSION_SAVE_EVERY_REQUEST = True
-    assert route("sessionid=a") == (PAGE, True)
-    assert route("other=a") == (READ, False)
+    assert route("sessionid=a") == PAGE
+    assert route("other=a") == READ
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"
-    assert route("sessionid=a") == (READ, False)
+    assert route("sessionid=a") == READ
 
 
 def test_files(rf: RequestFactory, settings: Any, tmp_path: Path) -> None:
