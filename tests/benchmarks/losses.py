@@ -2,8 +2,8 @@
 
 Three nodes run the workers of a deploy, with default settings. On each, eight visitors write about once a second, with
 a single statement or in atomic(), and a third of the time in a GET request. Eight request pages that each read for
-0.2 s. Each write first calls a mock service, as a payment would. The failed machine returns once writes through both others succeed, so it cannot
-hide what they lack.
+0.2 s. Each write first calls a mock service, as a payment would. The failed machine returns once writes through both
+others succeed, so it cannot hide what they lack.
 
 The table counts the requests through those two survivors, from the failure until all three nodes work again. `Wrong`
 counts the findings in all requests: a write that is saved twice or calls the service twice, and a false "saved" or

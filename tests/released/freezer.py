@@ -136,7 +136,10 @@ class Freezer:
         self._note_moment()
         primary = cluster.primary
         self._tag(primary)  # shows until when the previous write was the last one
-        wait_until_stored(primary)
+        if self.archive.has_directories:
+            (primary.media / "undone.txt").write_text("the same for the files")
+        for database in self.databases:
+            wait_until_stored(primary, database)
         for node in cluster.others(primary):
             node.kill("all")
         primary.stop()
