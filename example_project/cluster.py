@@ -107,7 +107,7 @@ def can_run_litefs(node: Node) -> bool:
 
 
 def shorten_waits(nodes: list[Node]) -> None:
-    """Let the page show soon that a node without a primary refuses writes."""
+    """Let the page show soon that a node without a primary refuses writes, and pages outside of READS."""
     for node in nodes:
         node.environment["LITEFS_FORWARDING_TIMEOUT"] = "10"
 

@@ -263,14 +263,16 @@ class Scenario:
         self.restart(old)
 
     def check_the_failover(self, survivors: list[Node]) -> None:
-        with self.step("no write through the other nodes has failed, and each is saved once"):
+        with self.step("each write through the other nodes is saved once, unless it was running at the kill"):
             wait_until(lambda: expect("complete report", self.view.as_json()["last_fault"]["is_complete"], True))
             report = self.view.as_json()["last_fault"]
-            expect("failed writes", report["failed"], 0)
+            expect("other failed writes", report["failed"] - report["interrupted"], 0)
             expect("some writes have waited for the new primary", report["waited"] > 0, True)
             wait_until(lambda: self.expect_numbers(survivors))
         waits = f"{report['waited']} of them waited, for up to {report['longest_wait']:.1f} s"
         print(f"        {report['saved']} writes were saved; {waits}")
+        if report["interrupted"]:
+            print(f"        {report['interrupted']} got a 504, which says that a write may or may not be saved")
 
     def post_on(self, nodes: list[Node], when: str) -> None:
         for node in nodes:

@@ -28,8 +28,9 @@ DEBUG = os.environ.get("DEBUG") == "1"
 SECRET_KEY = "not a secret: for development on one machine" if DEBUG else os.environ["SECRET_KEY"]
 ALLOWED_HOSTS = os.environ.get("ALLOWED_HOSTS", "localhost,127.0.0.1").split(",")
 
-# Each node shows the list of messages from its own copy. The primary runs all other views.
-READS = ["/"]
+# Each node shows the list of messages and its pictures from its own copy, even without a primary. All other views run
+# only on the primary.
+READS = ["/", "/uploads/*"]
 # Without DEBUG, a missing variable is an error. Otherwise a node might serve an empty plain database.
 LITEFS: dict[str, object] = {"ENABLED": False, "READS": READS}
 if not DEBUG:

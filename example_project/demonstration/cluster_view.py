@@ -170,9 +170,8 @@ class ClusterView:
             raise NodeError(f"{view.node.name} is {view.current_fault}.")
         text = f"{view.node.name} {fault}"
         survivors = [name for name, other in self.views.items() if other is not view and not other.current_fault]
-        # Before the fault, so that the report misses no failed write.
-        self.tally.report_on(text, survivors)
-        yield
+        with self.tally.reporting_on(text, survivors):
+            yield
         view.fault = fault
         self._add_event(text, is_fault=True)
 

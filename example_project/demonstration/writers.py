@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from http.client import HTTPConnection, HTTPException
 from itertools import count
@@ -24,7 +26,11 @@ INTERRUPTION = 1.0
 CHART_SECONDS = 60
 # Seconds after a fault in which the writes through the other nodes are counted.
 AFTER_FAULT = 10.0
+# Seconds after a fault in which a write may still reach the failing node.
+IN_FLIGHT = 0.1
 SAVED = 201
+REFUSED = 503  # nothing was saved
+MAYBE_SAVED = 504  # the view may have started on a primary that has failed
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,24 +55,34 @@ class Snapshot:
 
 @dataclass(slots=True)
 class FaultReport:
-    """The writes through the `survivors` that were pending at a fault, or began in the AFTER_FAULT seconds after it."""
+    """The writes through the `survivors` that were pending at a fault, or began in the AFTER_FAULT seconds after it.
+
+    Of the `failed` writes, the `interrupted` ones were running at the fault. No failover can save those.
+    """
 
     fault: str
     survivors: list[str]
     began: float
     saved: int = 0
     failed: int = 0
+    interrupted: int = 0
     waited: int = 0
     longest_wait: float = 0.0
+    took_effect: float | None = None
 
     def covers(self, node: str, sent: float) -> bool:
         return node in self.survivors and sent < self.began + AFTER_FAULT
 
-    def add(self, status: int | None, seconds: float) -> None:
+    def _was_running(self, sent: float) -> bool:
+        return self.took_effect is None or sent < self.took_effect + IN_FLIGHT
+
+    def add(self, status: int | None, sent: float, seconds: float) -> None:
         if status == SAVED:
             self.saved += 1
         else:
             self.failed += 1
+        if status == MAYBE_SAVED and self._was_running(sent):
+            self.interrupted += 1
         if seconds > INTERRUPTION:
             self.waited += 1
         self.longest_wait = max(self.longest_wait, seconds)
@@ -86,10 +102,15 @@ class Tally:
         self._numbers = count(1)
         self._lock = threading.Lock()
 
-    def report_on(self, fault: str, survivors: list[str]) -> None:
-        """Start the report on a fault that begins now, in place of the last one."""
+    @contextmanager
+    def reporting_on(self, fault: str, survivors: list[str]) -> Iterator[None]:
+        """Report on the fault that the block causes, in place of the last one."""
+        # Before the fault, so that the report misses no failed write.
+        report = FaultReport(fault, survivors, time.monotonic())
         with self._lock:
-            self._report = FaultReport(fault, survivors, time.monotonic())
+            self._report = report
+        yield
+        report.took_effect = time.monotonic()
 
     def begin(self, node: str) -> int:
         """Return the next number, which is now being written through this node."""
@@ -107,7 +128,7 @@ class Tally:
         with self._lock:
             node, sent = self.waiting.pop(number)
             if self._report and self._report.covers(node, sent):
-                self._report.add(status, now - sent)
+                self._report.add(status, sent, now - sent)
             if status == SAVED:
                 pause = now - self.times[-1] if self.times else 0.0
                 self.acknowledged += 1
@@ -115,7 +136,7 @@ class Tally:
                 while self.times[0] < now - CHART_SECONDS:
                     self.times.popleft()
                 return pause if pause > INTERRUPTION else 0.0
-            if status == 503:  # nothing was saved
+            if status == REFUSED:
                 self.refused += 1
             else:
                 self.unknown.add(number)

@@ -105,6 +105,8 @@ function showLastFault(report) {
   card.querySelector("h2").textContent = `${report.fault}: writes through the other nodes in the next ${report.seconds} s`;
   for (const cell of card.querySelectorAll("[data-count]")) cell.textContent = format(report[cell.dataset.count]);
   card.querySelector("[data-count=failed]").className = report.failed ? "failed" : "";
+  $("interrupted").hidden = !report.interrupted;
+  $("interrupted").textContent = `Of the failed writes, ${format(report.interrupted)} had been running at the fault, and may or may not be saved.`;
   $("longest-wait").textContent = `${report.longest_wait.toFixed(1)} s`;
 }
 

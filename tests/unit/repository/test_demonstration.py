@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from demonstration.cluster_view import CUT_OFF, ClusterView
 from demonstration.page_server import PageServer
 from demonstration.writers import AFTER_FAULT, Tally
 from nodes import cluster
+from scenario import Mismatch, Scenario
 
 
 @pytest.fixture
@@ -128,7 +130,8 @@ def test_the_report_on_a_fault_counts_the_writes_through_survivors(monkeypatch: 
     tally = Tally()
     tally.end(tally.begin("node2"), 503)
     interrupted = tally.begin("node2")
-    tally.report_on("node1 killed", ["node2", "node3"])
+    with tally.reporting_on("node1 killed", ["node2", "node3"]):
+        pass
     tally.end(tally.begin("node1"), None)
     for status in (201, 503, 504, None):
         tally.end(tally.begin("node3"), status)
@@ -142,6 +145,41 @@ def test_the_report_on_a_fault_counts_the_writes_through_survivors(monkeypatch: 
     assert shown() == [1, 3, 0, 1, False]
     tally.end(interrupted, 201)
     assert shown() == [2, 3, 1, 0, True]
+
+
+@pytest.mark.parametrize(
+    ("sent", "status", "passes"),
+    [
+        ("before", 504, True),
+        ("during", 504, True),
+        ("after", 504, False),
+        ("before", 503, False),
+        ("before", 500, False),
+        ("before", None, False),
+    ],
+)
+def test_the_check_accepts_only_the_504_of_a_running_write(
+    databases: Databases, monkeypatch: pytest.MonkeyPatch, sent: str, status: int | None, passes: bool
+) -> None:
+    """Real nodes are killed in the middle of a write only by chance."""
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("demonstration.writers.time", Mock(monotonic=clock))
+    monkeypatch.setattr("scenario.find_primary", Mock())
+    tally = databases.view.tally
+    numbers = {"before": tally.begin("node2")}
+    with tally.reporting_on("node1 killed", ["node2", "node3"]):
+        clock.return_value = 0.5
+        numbers["during"] = tally.begin("node2")
+    clock.return_value = 1.0
+    numbers["after"] = tally.begin("node2")
+    clock.return_value = 3.0
+    for when, number in numbers.items():
+        tally.end(number, status if when == sent else 201)
+    clock.return_value = AFTER_FAULT + 1
+    databases.view.count()
+
+    with nullcontext() if passes else pytest.raises(Mismatch):
+        Scenario([], databases.view).check_the_failover([])
 
 
 def test_a_lost_write_is_shown(databases: Databases) -> None:
