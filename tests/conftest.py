@@ -26,7 +26,6 @@ from tests.support.machine import (
     litefs,
     mount_points,
 )
-from tests.support.requirements import require
 from tests.unit.configuring import OURS
 
 # Tests of other projects do not use LiteFS.
@@ -57,9 +56,11 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Tests of real nodes are skipped where FUSE cannot be mounted."""
-    if _uses_litefs(item):
-        require(fuse_problem())
+    """Without FUSE, the first test of real nodes ends the run. With skips, it could pass without any cluster."""
+    if _uses_litefs(item) and (problem := fuse_problem()):
+        item.session.shouldfail = f"Real nodes cannot run here: {problem}"
+        hint = "`sh tests/run.sh check` looks for the fix. Only tests/unit runs without FUSE."
+        pytest.fail(f"{item.session.shouldfail}. {hint}", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

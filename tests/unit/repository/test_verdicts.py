@@ -100,3 +100,21 @@ def test_a_test_can_have_a_longer_timeout(tmp_path: Path) -> None:
     options = ["-c", str(ROOT / "pyproject.toml"), "--rootdir=.", "-o", "faulthandler_timeout=2"]
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     subprocess.run([sys.executable, "-m", "pytest", *options, "."], cwd=tmp_path, env=inherited, check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_without_fuse_only_unit_tests_pass(tmp_path: Path, workers: str) -> None:
+    """PATH lacks fusermount3."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "LITEFS_TEST_"))}
+    paths = ["tests/unit/repository/test_history.py", "tests/mount/backend/test_replica.py"]
+    ended = subprocess.run(
+        [sys.executable, "-m", "pytest", "-n", workers, "-p", "no:cacheprovider", *paths],
+        cwd=ROOT,
+        env={**inherited, "PATH": str(tmp_path), "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.returncode != 0, ended.stdout
+    assert " passed, 1 error in " in ended.stdout.splitlines()[-1], ended.stdout
