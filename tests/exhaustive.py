@@ -151,9 +151,12 @@ PARTS: dict[str, list[Tests | Program]] = {
         Program("backend-py312", []),
         Program("py315", []),
     ],
+    "the README's commands": [
+        Tests("readme", ["tests/system/readme"]),
+    ],
 }
 # These parts need a quiet machine, or the whole processor.
-ALONE = ("faults", "heavy faults and the soak test", "bursts and crowds")
+ALONE = ("faults", "heavy faults and the soak test", "bursts and crowds", "the README's commands")
 
 
 def lane_of(title: str) -> str:

@@ -13,8 +13,8 @@ import stat
 import subprocess
 import sys
 import zlib
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -66,6 +66,15 @@ def image(debian: int = 12) -> Path:
             path.unlink()
 
     return built_once(f"debian-{debian}", build)
+
+
+def bare_image(debian: int) -> Path:
+    """Return an image with only apt, sudo, and the packages that Debian cannot run without."""
+
+    def build(root: Path) -> None:
+        run("mmdebstrap", "--variant=apt", "--include=sudo", _KEYRING, _SUITES[debian], root)
+
+    return built_once(f"debian-{debian}-bare", build)
 
 
 def _with_time_zones(packages: Sequence[str], debian: int) -> Sequence[str]:
@@ -347,8 +356,7 @@ class Machines(CleanedUp):
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", etc / "ssh" / "ssh_host_ed25519_key")
         with (self.directory / "known_hosts").open("a") as known:
             known.write(f"{address(number)} {(etc / 'ssh' / 'ssh_host_ed25519_key.pub').read_text()}")
-        os.mknod(disk / "fuse", stat.S_IFCHR, os.makedev(10, 229))
-        (disk / "fuse").chmod(0o666)
+        make_fuse_device(disk / "fuse")
 
     def cut_power(self, number: int) -> None:
         """The cable goes first, so that the others get no FIN or RST."""
@@ -371,6 +379,25 @@ class Machines(CleanedUp):
         ended = self.ssh(number, f"set -e\n{script}", **options)
         assert ended.returncode == 0, ended.stdout
         return ended.stdout
+
+
+def make_fuse_device(path: Path) -> None:
+    """Make a /dev/fuse that all users may open, as udev does."""
+    os.mknod(path, stat.S_IFCHR, os.makedev(10, 229))
+    path.chmod(0o666)
+
+
+@contextmanager
+def in_own_cgroups(name: str) -> Iterator[list[str]]:
+    """Yield the beginning of a command that runs in new cgroups. All of its processes end with the context."""
+    with ExitStack() as stack:
+        cgroups = [root / name for root in _cgroup_roots()]
+        for cgroup in cgroups:
+            cgroup.mkdir()
+            stack.callback(_remove_cgroup, cgroup)
+        stack.callback(_kill_cgroup, cgroups[0])
+        script = 'for cgroup in $0; do echo $$ > "$cgroup/cgroup.procs"; done; exec "$@"'
+        yield ["sh", "-ec", script, " ".join(map(str, cgroups))]
 
 
 def _cgroup_roots() -> list[Path]:

@@ -1,4 +1,4 @@
-"""ShellCheck on the scripts that run on the machines. Silence a finding only on its line, and give the reason."""
+"""ShellCheck on the shell scripts. Silence a finding only on its line, and give the reason."""
 
 from __future__ import annotations
 
@@ -36,6 +36,11 @@ def assert_no_findings(*scripts: Path) -> None:
 @pytest.mark.slow
 def test_the_script_of_root() -> None:
     assert_no_findings(ROOT / "litefs_django/deploy/as_root/machine.sh")
+
+
+@pytest.mark.slow
+def test_the_script_of_the_readme() -> None:
+    assert_no_findings(ROOT / "tests/run.sh")
 
 
 @pytest.mark.parametrize("options", [{}, ALL_OPTIONS], ids=["defaults", "all options"])

@@ -52,7 +52,7 @@ def pytest_commands_of_ci() -> list[str]:
     tox = configparser.ConfigParser(interpolation=None)
     tox.read(ROOT / "tox.ini")
     lines = re.findall(r"^ +(?:newest|long): (.*)", (ROOT / "tox.ini").read_text(), re.MULTILINE)
-    for environment in ("third_party", "deploy", "package"):
+    for environment in ("third_party", "deploy", "package", "readme"):
         lines += tox[f"testenv:{environment}"]["commands"].replace("\\\n", "").splitlines()
     return [line.replace("{[tests]quick}", tox["tests"]["quick"]) for line in lines if line.startswith("pytest ")]
 
