@@ -3,13 +3,11 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import django
-import psutil
 import pytest
 
 from litefs_django.deploy.packing.own_package import make_wheel
@@ -23,9 +21,9 @@ from tests.system.deploy.machines import (
     Machines,
     cached_wheels,
     debian_mirror,
+    directory_for_disks,
     image,
     image_with_packages,
-    run,
 )
 from tests.system.deploy.project import DOMAIN, Project, start_pebble, start_receiver
 
@@ -73,14 +71,11 @@ def wheels(can_boot: None) -> Path:
 
 @contextmanager
 def new_machines(debian: int, memory: int | None = None, *more_debs: str) -> Iterator[Machines]:
-    """The disks are in memory if there is enough: writing and removing their files on a real one is slow."""
     debs = debian_mirror("site", *FOR_A_SITE, *more_debs, debian=debian)
-    # /tmp may be an overlay, on which no other overlay can be written.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
-        if memory is None and psutil.virtual_memory().available > 12 << 30:
-            run("mount", "-t", "tmpfs", "-o", "size=8G,mode=700", "tmpfs", directory)
-            stack.callback(run, "umount", "--lazy", directory)
-        machines = stack.enter_context(Machines(Path(directory), debs, image(debian)))
+    with (
+        directory_for_disks(may_use_memory=memory is None) as directory,
+        Machines(directory, debs, image(debian)) as machines,
+    ):
         with (machines.directory / "ssh_config").open("a") as configuration:
             # The tests make many connections, and the default key exchange is the slowest part of each.
             configuration.write("KexAlgorithms curve25519-sha256\n")

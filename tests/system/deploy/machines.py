@@ -12,12 +12,15 @@ import shutil
 import stat
 import subprocess
 import sys
+import tempfile
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy import caddy_repository
@@ -379,6 +382,17 @@ class Machines(CleanedUp):
         ended = self.ssh(number, f"set -e\n{script}", **options)
         assert ended.returncode == 0, ended.stdout
         return ended.stdout
+
+
+@contextmanager
+def directory_for_disks(*, may_use_memory: bool = True) -> Iterator[Path]:
+    """It is in memory if there is enough: writing and removing the files on a real disk is slow."""
+    # /tmp may be an overlay, on which no other overlay can be written.
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
+        if may_use_memory and psutil.virtual_memory().available > 12 << 30:
+            run("mount", "-t", "tmpfs", "-o", "size=8G,mode=700", "tmpfs", directory)
+            stack.callback(run, "umount", "--lazy", directory)
+        yield Path(directory)
 
 
 def make_fuse_device(path: Path) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.support.machine import ROOT
 from tests.support.requirements import require, require_program
+from tests.system.deploy.machines import directory_for_disks
 from tests.system.readme.bare_debian import BareDebian, Result
 
 DEMO, TEST = re.findall(r"^## (?:Run|Test) it\n\n    (.+)\n\n", (ROOT / "README.md").read_text(), re.MULTILINE)
@@ -29,9 +28,8 @@ def bare(debian: int) -> Iterator[BareDebian]:
     require("only root can start containers" if os.geteuid() else None)
     for program in ("mmdebstrap", "systemd-nspawn"):
         require_program(program)
-    # /tmp may allow no devices.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
-        yield BareDebian(Path(directory), debian)
+    with directory_for_disks() as directory:
+        yield BareDebian(directory, debian)
 
 
 def announced(result: Result) -> set[str]:
