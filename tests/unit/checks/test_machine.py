@@ -87,12 +87,14 @@ class TestDirectories:
 class TestDeployment:
     """Tests cannot remove FUSE from the machine, so they patch binary.py."""
 
-    def test_only_with_deploy(self, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_only_with_deploy(self, configure: Configure, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.setattr(
             requirements, "missing_requirements", lambda *args: [Requirement("E012", "any words", "apt-get")]
         )
         node = {"ADDRESS": "127.0.0.1", "HTTP_PORT": free_ports(1)[0]}
-        configure({"NODE": "a", "NODES": {"a": node}, "BINARY": "/nonexistent"}, default=OURS)
+        # Only root may create the default directories.
+        paths = {key: str(tmp_path / key) for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH")}
+        configure({"NODE": "a", "NODES": {"a": node}, "BINARY": "/nonexistent", **paths}, default=OURS)
         assert run() == []
         assert sorted(ids(run(deploy=True))) == ["E012", "E014"]
 

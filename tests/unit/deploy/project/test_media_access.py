@@ -17,7 +17,10 @@ from litefs_django.deploy.local.preparing import _not_uploads
 from litefs_django.deploy.node_settings import SHARED_STORAGE
 from litefs_django.deploy.review import app_checks
 from litefs_django.files.storage import DatabaseStorage
+from tests.unit.database import django_db_setup
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
+
+__all__ = ["django_db_setup"]
 
 SETTINGS = "shop/settings.py"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
