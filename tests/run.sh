@@ -47,6 +47,11 @@ find_python() {
     done
 }
 
+# Without it, only root can unmount. systemd and Docker make this link, but other containers may lack it.
+lacks_mtab() {
+    [ "$(id -u)" != 0 ] && [ ! -e /etc/mtab ]
+}
+
 # lacks WHAT PACKAGE
 lacks() {
     missing="$missing
@@ -68,6 +73,10 @@ find_missing() {
         find_missing_for_tox
     fi
     needs fusermount3 fuse3
+    if lacks_mtab; then
+        missing="$missing
+  /etc/mtab (as root, run: ln -s /proc/self/mounts /etc/mtab)"
+    fi
     if [ "$action" != demo ]; then
         needs curl curl
         needs git git
@@ -100,14 +109,19 @@ refuse_if_missing() {
 
 install_missing() {
     find_missing
-    [ -n "$packages" ] || return 0
+    [ -n "$missing" ] || return 0
     if [ "$(id -u)" = 0 ]; then
         sudo=
     elif command -v sudo >/dev/null; then
         sudo=sudo
     else
-        refuse_if_missing "It has no sudo. As root, run: apt-get update && apt-get install$packages"
+        refuse_if_missing "It has no sudo.${packages:+ As root, run: apt-get update && apt-get install$packages}"
     fi
+    if lacks_mtab; then
+        echo "Linking /etc/mtab to /proc/self/mounts with sudo"
+        sudo ln -s /proc/self/mounts /etc/mtab
+    fi
+    [ -n "$packages" ] || return 0
     echo "Installing Debian's packages${sudo:+ with sudo}:$packages"
     # One broken source fails the update, although the others may have all packages. After `su`, PATH lacks sbin.
     # shellcheck disable=SC2016,SC2086 # The inner shell expands "$@", and each package is a word.

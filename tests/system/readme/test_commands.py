@@ -63,6 +63,7 @@ def test_the_set_up_with_sudo(bare: BareDebian) -> None:
     assert result.code == 0
     assert {"fuse3", "python3-venv", "sqlite3"} <= announced(result) <= bare.packages()
     assert {path.lstat().st_uid for path in bare.sources.rglob("*")} == {bare.sources.stat().st_uid}
+    assert bare.path("/etc/mtab").is_symlink()  # or the user could not unmount
 
     bare.remove_sudo()
     again = bare.run(SET_UP, user="user")
