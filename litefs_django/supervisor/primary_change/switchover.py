@@ -11,11 +11,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TypeVar
 
 from litefs_django.cluster.peers.control import CATCH_UP_TIMEOUT
 from litefs_django.cluster.standby.received_file import ReceivedFile, ReceivedFileWriter
-from litefs_django.ipc.readers_file import LONG_READ
+from litefs_django.ipc.node_file import boottime_ns
+from litefs_django.ipc.readers_file import LONG_READ, ReadersFile
 from litefs_django.ipc.unfinished_requests import Gate, Kind
 from litefs_django.litefs.api import LiteFSClient, NodeInfo
 from litefs_django.litefs.positions import Position
@@ -86,6 +88,10 @@ class Switchover:
     may_interrupt: bool = False
     is_undecided: bool = field(default=False, init=False)
 
+    @cached_property
+    def _readers_file(self) -> ReadersFile:
+        return ReadersFile(self.config.run_path)
+
     @property
     def _unchanged(self) -> str:
         return f"{self.config.name} is still the primary."
@@ -115,22 +121,47 @@ class Switchover:
 
     def _let_views_finish(self, gate: Gate) -> None:
         """Hold new views back, and wait for the running ones: first the writes, which need the role to finish."""
+        timeouts = self.timeouts
+        deadline = time.monotonic() + timeouts.writes
+        # A page can finish its read on a former primary, unless the next primary's writes wait for that node.
+        would_cancel_reads = timeouts.pages > 0 and self._would_be_only_standby()
+        if would_cancel_reads:
+            # The site runs as usual meanwhile.
+            wait_for(lambda: not self._has_long_read(gate), timeouts.writes / 2, _POLL_INTERVAL)
         gate.hold_back(Kind.WRITE)
-        deadline = time.monotonic() + self.timeouts.writes
-        self._wait_for_writes(gate, self.timeouts.writes)
+        self._wait_for_writes(gate, _seconds_until(deadline))
         gate.hold_back(Kind.PAGE)
-        wait_for(lambda: not gate.has_running(Kind.PAGE), self.timeouts.pages, _POLL_INTERVAL)
+        wait_for(lambda: not gate.has_running(Kind.PAGE), timeouts.pages, _POLL_INTERVAL)
+        if would_cancel_reads:
+            self._wait_for_long_reads(gate, min(timeouts.writes / 2, _seconds_until(deadline)))
         # A page becomes a write when it calls a function with @never_repeat.
-        self._wait_for_writes(gate, round(max(0.0, deadline - time.monotonic()), 1))
+        self._wait_for_writes(gate, _seconds_until(deadline))
         self._check_canceled()
 
+    def _would_be_only_standby(self) -> bool:
+        """Return True unless a third node with data follows this one, and could be the target's standby."""
+        peers = self.config.peers
+        for name in peers.urls.keys() - {self.config.name, self.target}:
+            info = peers.find_info(name, self.timeouts.answer)
+            if info is not None and info.candidate and info.primary == self.config.name:
+                return False
+        return True
+
+    def _has_long_read(self, gate: Gate) -> bool:
+        """Return True while a page runs, and a process reports a long read."""
+        return gate.has_running(Kind.PAGE) and self._readers_file.futile_until > boottime_ns()
+
+    def _wait_for_long_reads(self, gate: Gate, timeout: float) -> None:
+        # A read is reported only once it is long.
+        wait_for(lambda: not gate.has_running(Kind.PAGE), min(LONG_READ, timeout), _POLL_INTERVAL)
+        self._wait_for_views(lambda: self._has_long_read(gate), timeout, "pages with a long read to end")
+
     def _wait_for_writes(self, gate: Gate, timeout: float) -> None:
+        self._wait_for_views(lambda: gate.has_running(Kind.WRITE), timeout, "requests that write to end")
+
+    def _wait_for_views(self, is_running: Callable[[], bool], timeout: float, goal: str) -> None:
         try:
-            self.wait_while(
-                lambda: "one is still running" if gate.has_running(Kind.WRITE) else "",
-                timeout,
-                "requests that write to end",
-            )
+            self.wait_while(lambda: "one is still running" if is_running() else "", timeout, goal)
         except SupervisorError:
             if not self.may_interrupt:
                 raise
@@ -212,7 +243,7 @@ class Switchover:
 
     @contextmanager
     def _complete_grant(self) -> Iterator[None]:
-        """Let the last commits return, and the responses that may have read them (SYNCHRONOUS_MODE).
+        """Let the last commits return, and the queries that may have read them (SYNCHRONOUS_MODE).
 
         Mark the grant as complete: once the lease is gone, only this flag shows that another node has the commits.
         """
@@ -310,6 +341,11 @@ class Switchover:
             if name == self.config.name:
                 raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
             raise SupervisorError(f"{error} {self._unchanged}") from error
+
+
+def _seconds_until(deadline: float) -> float:
+    """Return the time that is left, rounded for messages."""
+    return round(max(0.0, deadline - time.monotonic()), 1)
 
 
 def _describe_gap(own: Mapping[str, Position], other: Mapping[str, Position]) -> str:

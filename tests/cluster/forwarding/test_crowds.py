@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from litefs_django.ipc.unfinished_requests import Kind, has_running
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.readers import Readers
 from tests.support.traffic import Traffic
@@ -44,4 +46,16 @@ def test_slow_pages_finish_on_the_former_primary(start_cluster: MakeCluster, kin
             cluster.promote(cluster.replica)
             readers.wait_for_pages()
     assert [page for page in readers.pages if page.status != 200] == []
+    traffic.check(cluster)
+
+
+def test_a_change_waits_for_a_read_that_would_block_the_only_standby(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(server="wsgi", witnesses=1, READS=[], LEASE_TTL=LONG_LEASE)
+    old = cluster.primary
+    with Traffic(cluster.data_nodes, pause=0.2) as traffic, ThreadPoolExecutor() as threads:
+        traffic.wait_for_writes()
+        page = threads.submit(old.fetch, "GET", "/page/iterator/?seconds=6")
+        old.wait_for(lambda: has_running(old.run_path, Kind.PAGE), "the page runs")
+        cluster.promote(cluster.replica)
+        assert (page.result().status, page.result().json.get("node")) == (200, old.name)
     traffic.check(cluster)

@@ -19,7 +19,7 @@ import pytest
 
 from litefs_django.cluster.peers.certificates import issue
 from litefs_django.cluster.standby.received_file import ReceivedFileWriter
-from litefs_django.ipc import unfinished_requests
+from litefs_django.ipc import readers_file, unfinished_requests
 from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
 from litefs_django.supervisor.commit_locks import CommitLocks
 from litefs_django.supervisor.primary_change.switchover import Switchover, SwitchoverTimeouts
@@ -180,6 +180,23 @@ def test_waits_for_writes_and_then_for_pages(tmp_path: Path, two: Two) -> None:
         switched.result()
         assert two[0].handoff_requests
         assert not any(map(new.is_held_back, Kind))
+
+
+def test_gives_up_for_a_long_read_that_would_block_the_only_standby(tmp_path: Path, two: Two) -> None:
+    attempt = Attempt(tmp_path, two)
+    attempt.switchover.timeouts = replace(TIMEOUTS, writes=0.4, pages=0.01)
+    readers_file.reset(tmp_path)
+    readers_file.ReadersFile(tmp_path).report_futile_pause(60)
+    with closing(RunningRequest(tmp_path)) as page:
+        page.count_as(Kind.PAGE)
+        assert "long read" in attempt.fail()
+        assert not two[0].handoff_requests
+
+        let_handoff_succeed(two)
+        with FakeLiteFS("web3", is_primary=False, follows="web1") as third:
+            attempt.switchover.config.peers.urls["web3"] = third.url
+            attempt.switchover.run()
+    assert two[0].handoff_requests
 
 
 def test_gives_up_for_a_write_that_does_not_end(tmp_path: Path, two: Two) -> None:
