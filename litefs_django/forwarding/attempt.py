@@ -82,8 +82,8 @@ class Attempt:
 
     @property
     def may_send_copy(self) -> bool:
-        """True if the request may have met a connection that the server was just closing."""
-        return not self._withholds_body and not self._is_write and self._earlier is not None
+        """True for a page to a node that has answered before. A proxy's "100 Continue" proves no running worker."""
+        return not self._is_write and self._earlier is not None
 
     def note_answer(self) -> None:
         """Record that the node's middleware has responded. So it is alive, and has a record of this request."""

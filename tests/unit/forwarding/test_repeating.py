@@ -72,7 +72,7 @@ def test_starts_of_a_view(
     for failures in product([*BEFORE_VIEW, *IN_VIEW], repeat=2):
         site.script = [("web2", failures[0]), ("web3", failures[1]), (last, answers)]
         site.ran_on.clear()
-        site.pause()
+        attempt._answers.clear()
         response = site.fetch(method, path)
         lost = [failure for failure in failures if failure in IN_VIEW][:limit]
         assert len(site.ran_on) == min(len(lost) + 1, limit), failures
@@ -160,11 +160,12 @@ def reboots(site: Site, outgoing: Any) -> PrimaryResponse:
         ([reboots, refuses], 504, ["web2"]),
     ],
 )
+@pytest.mark.parametrize("seconds", [100, 0], ids=["direct", "withheld"])
 def test_the_primary_decides_if_a_page_has_begun(
-    site: Site, monkeypatch: pytest.MonkeyPatch, script: list[Answer], status: int, ran_on: list[str]
+    site: Site, monkeypatch: pytest.MonkeyPatch, seconds: float, script: list[Answer], status: int, ran_on: list[str]
 ) -> None:
-    """The page is sent directly, and its connection breaks. web3 would take it."""
-    monkeypatch.setattr(attempt, "JUST_ANSWERED", 100)
+    """The page's connection breaks after it was sent. web3 would take it."""
+    monkeypatch.setattr(attempt, "JUST_ANSWERED", seconds)
     site.fetch("GET")
     site.ran_on.clear()
     site.script = [*(("web2", answer) for answer in script), ("web3", answers)]
