@@ -16,7 +16,7 @@ import pytest
 from django.conf import settings
 
 from litefs_django.conf import site_conf
-from litefs_django.db import real_names
+from litefs_django.db import current_request, real_names
 from litefs_django.system.errors import BinaryError
 from tests.support.fork_server import ForkServer
 from tests.support.machine import (
@@ -87,6 +87,12 @@ def _collect_garbage() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()  # keeps the next collection short
+
+
+@pytest.fixture(autouse=True)
+def _outside_of_reads() -> None:
+    """After a view of READS, this thread's queries would not wait for the standby until its next request."""
+    current_request._forget_last_request()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -51,10 +51,9 @@ class ReadBody:
 
 @dataclass(frozen=True, slots=True)
 class Sleep:
-    """Pause. Under WSGI, call `in_thread(seconds)` if it is given, which waits for an event instead."""
+    """Pause."""
 
     seconds: float
-    in_thread: Callable[[float], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # each server imports this module, and needs none of Raft's
 
 _NO_MAJORITY = (
     "A majority of nodes must be up and connected on RELAY_PORT, and one of them must have the newest data. Until "
-    "then, the site is read-only, and pages may show old data."
+    "then, the nodes serve only static files, and the pages in READS."
 )
 _SET_SECRET = 'Give all nodes the same LITEFS["SECRET"], and restart litefs_run on each one that you change.'
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {

@@ -13,6 +13,7 @@ from django_tasks_db.compat import task_finished
 from django_tasks_db.models import DBTaskResult
 from django_tasks_db.utils import exclusive_transaction, is_locked_database_exception
 
+from litefs_django.db.backends.sqlite3.error_handling import UnconfirmedRead
 from litefs_django.worker_crashes import MAX_CRASHES, TaskInterrupted, WorkerCrashed, report_interruption, running_task
 
 logger = logging.getLogger("litefs_django.tasks")
@@ -119,7 +120,8 @@ def _claim(worker: Any) -> Any:
             if result is not None:
                 result.claim(worker.worker_id)
     except OperationalError as error:
-        if is_locked_database_exception(error):
+        # Both end by themselves: another writer's transaction, and its wait for the standby.
+        if is_locked_database_exception(error) or isinstance(error.__cause__, UnconfirmedRead):
             return None
         raise
     return result

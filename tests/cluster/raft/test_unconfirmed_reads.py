@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from django.db import IntegrityError, OperationalError, transaction
 
 from litefs_django.cluster.standby.received_file import ReceivedFile, ReceivedFileWriter, State
 from litefs_django.db.backends.sqlite3.error_handling import StandbyMissing, UnconfirmedRead
+from litefs_django.db.backends.sqlite3.reading import catching_up
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
 from tests.support.cluster import Cluster
@@ -26,6 +28,8 @@ from tests.support.requirements import require_program
 from tests.support.visitor import Visitor
 
 pytestmark = pytest.mark.django_db(databases=[])
+
+INSERT = "INSERT INTO cluster_counter (name, value)"
 
 
 def register(node: Node, method: str, value: str = "") -> tuple[int, int | None]:
@@ -107,7 +111,7 @@ def run(sql: str) -> Callable[[Any], object]:
 
 def insert_again(database: Any) -> object:
     try:
-        return run("INSERT INTO cluster_counter (name, value) VALUES ('a', 0)")(database)
+        return run(f"{INSERT} VALUES ('a', 0)")(database)
     except IntegrityError:
         return "it exists"
 
@@ -119,10 +123,13 @@ def fail_after_update(database: Any) -> object:
     return count
 
 
-def claim(database: Any) -> object:
-    rows = run("UPDATE cluster_counter SET name = 'b' RETURNING value")(database)
-    transaction.set_rollback(True, database.alias)
-    return rows
+def rolled_back(sql: str) -> Callable[[Any], object]:
+    def read(database: Any) -> object:
+        rows = run(f"{sql} RETURNING value")(database)
+        transaction.set_rollback(True, database.alias)
+        return rows
+
+    return in_atomic(read)
 
 
 def read_blob(database: Any) -> object:
@@ -146,7 +153,9 @@ READERS: dict[str, tuple[Callable[[Any], object], object]] = {
     "a constraint": (insert_again, "it exists"),
     "a constraint in atomic()": (in_atomic(insert_again), "it exists"),
     "an update of no row": (in_atomic(fail_after_update), 0),
-    "an update that returns rows": (in_atomic(claim), [(7,)]),
+    "an update that returns rows": (rolled_back("UPDATE cluster_counter SET name = 'b'"), [(7,)]),
+    "an upsert": (rolled_back(f"{INSERT} VALUES ('a', 0) ON CONFLICT (name) DO UPDATE SET name = 'a'"), [(7,)]),
+    "an insert of a query": (rolled_back(f"{INSERT} SELECT 'b', value FROM cluster_counter"), [(7,)]),
     "a blob": (read_blob, b"a"),
     "a backup": (copy, [(7,)]),
     "serialize()": (lambda database: bool(database.connection.serialize()), True),
@@ -171,7 +180,7 @@ def test_no_caller_gets_a_row_that_the_standby_lacks(strict_pair: Cluster) -> No
         assert select(earlier) == []
         with strict_pair.standby.paused("lease"):
             with closing(sqlite3.connect(primary.database(), isolation_level=None)) as other:
-                row = other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)").lastrowid
+                row = other.execute(f"{INSERT} VALUES ('a', 7)").lastrowid
             found = {name: pool.submit(read, name, row) for name in READERS}
             with pytest.raises(OperationalError, match="its last change may be lost"):
                 select(earlier)
@@ -197,7 +206,7 @@ def test_each_reader_waits_until_the_standby_confirms(
     with closing(open_connection(pair.primary)) as database:
         database.ensure_connection()
         with closing(sqlite3.connect(pair.primary.database(), isolation_level=None)) as other:
-            database.row = other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)").lastrowid
+            database.row = other.execute(f"{INSERT} VALUES ('a', 7)").lastrowid
         assert not sleep.called
         assert reader(database) == expected
         assert sleep.called
@@ -207,8 +216,11 @@ def test_each_reader_waits_until_the_standby_confirms(
 
 
 @pytest.mark.slow
-def test_a_command_on_a_replica_gets_no_row_that_the_standby_lacks(start_cluster: MakeCluster) -> None:
+def test_a_command_on_a_replica_gets_no_row_that_the_standby_lacks(
+    start_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The standby's LiteFS hangs, but the third node receives the commit."""
+    monkeypatch.setattr(catching_up, "_next_check", -math.inf)  # an earlier test may have served a request
     cluster = start_cluster(LEASE_TTL=LONG_LEASE)
     primary, standby = cluster.primary, cluster.standby
     (third,) = cluster.others(primary, standby)
@@ -216,7 +228,7 @@ def test_a_command_on_a_replica_gets_no_row_that_the_standby_lacks(start_cluster
         assert select(database) == []
         with standby.paused("litefs", "lease"):
             with closing(sqlite3.connect(primary.database(), isolation_level=None)) as other:
-                other.execute("INSERT INTO cluster_counter (name, value) VALUES ('a', 7)")
+                other.execute(f"{INSERT} VALUES ('a', 7)")
             wait_until_visible(third)
             assert select(database) == [(7,)]
             assert primary.standby_names() == [third.name], "the read has waited for the next standby"

@@ -42,6 +42,15 @@ def test_only_pages_in_reads_run_here(site: Site, method: str, url: str, ran_on:
     assert (site.fetch(method, url).status_code, site.ran_on) == (200, [ran_on])
 
 
+def test_only_a_view_in_reads_and_its_stream_skip_the_wait_for_the_standby(site: Site) -> None:
+    site.configure(READS=["/blog/*"])
+    site.view = lambda request: HttpResponse(repr(current_request.may_read_unconfirmed()))
+    assert [site.fetch("GET", url).getvalue() for url in ("/", "/blog/a")] == [b"False", b"True"]
+    assert current_request.may_read_unconfirmed(), "in the stream"
+    current_request._forget_last_request()
+    assert not current_request.may_read_unconfirmed(), "in the middleware of the thread's next request"
+
+
 def test_a_view_in_reads_that_writes_starts_again_and_is_logged_once(
     site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

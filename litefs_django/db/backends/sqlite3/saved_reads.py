@@ -142,10 +142,10 @@ class SavedReads:
         self._saved_state = state
 
     def _must_check_replica(self) -> bool:
-        """Return False in a server whose reads can only come from READS, such as those of its views' threads."""
+        """Return False outside of views in a server that was never the primary, as in the threads of READS."""
         if self._role.generation is None:  # only litefs_run has the relays, through which a node asks the primary
             return False
-        if _has_been_primary or not catching_up.is_exempt():
+        if _has_been_primary or current_request.get() is not None or not catching_up.is_exempt():
             return True
         grant = self._role.received_file.grant()
         # A former primary keeps its own history until it follows the next one.
