@@ -477,6 +477,7 @@ def test_a_connection_without_a_mount_fails(node: Node, connection: DatabaseWrap
 # The disk is full.
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 def test_writes_on_a_full_disk_fail_until_there_is_room(tmp_path: Path, django_connection: DjangoConnections) -> None:
     cluster = Cluster(tmp_path, 1, bare=True)
     (node,) = cluster.nodes
