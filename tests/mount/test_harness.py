@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -36,6 +37,10 @@ def test_a_paused_replica_catches_up(trio: Cluster) -> None:
     assert names_everywhere(trio) == ["one"]
 
 
+@pytest.mark.skipif(
+    os.geteuid() != 0 and not os.path.ismount("/sys/fs/fuse/connections"),
+    reason="only root can abort a mount where /sys/fs/fuse/connections is missing, as in containers",
+)
 def test_a_call_on_a_hanging_mount_ends(node: Node) -> None:
     suspend(node.pid)
     with aborting_mounts_every(0.2, node.directory), pytest.raises(MountError):
