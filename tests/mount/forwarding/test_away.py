@@ -21,19 +21,17 @@ def site(shared_cluster: MakeCluster, server: str) -> Cluster:
 
 @pytest.mark.parametrize("how", ["plain", "atomic", "session", "hook"])
 def test_litefs_stops_during_view(site: Cluster, how: str) -> None:
-    """The request waits until LiteFS is back, and runs again."""
+    """The page has begun, so it does not start again."""
     node, browser = site.primary, Visitor()
     browser.get(node, "/session/")
-    with held(node, "GET", f"/begun/{how}/", visitor=browser) as reply:
+    with held(node, "GET", f"/begun/{how}/", visitor=browser) as waiting:
         node.kill()
-    node.wait_for(node.logged, "the view has failed")
-    assert not reply.done()
+    reply = waiting.result()
+    assert (reply.status, reply.get("Retry-After")) == (500, None)
+    assert "<h1>Not saved</h1>" in reply.text
     node.start()
-    assert reply.result().status == 200
-    (line,) = node.logged()
-    assert line.startswith(f"LOG WARNING litefs_django.forwarding GET /begun/{how}/ starts again: ")
-    assert len(node.found("ran held")) == 2
-    assert authors(node) == ["held"]
+    assert authors(node) == []
+    assert len(node.found("ran held")) == 1
 
 
 def test_requests_on_all_nodes_wait_for_litefs(site: Cluster) -> None:
@@ -89,12 +87,14 @@ def test_metrics_need_no_litefs_run(site: Cluster) -> None:
 @pytest.mark.slow
 @uvicorn_is_slow
 def test_no_primary(start_cluster: MakeCluster, server: str) -> None:
-    primary, replica = start_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=1).nodes
+    litefs = {"FORWARDING_TIMEOUT": 1, "READS": ["/authors/", "/write/*", "/cached/"]}
+    primary, replica = start_cluster(2, bare=True, server=server, django={"PAGES": "all"}, **litefs).nodes
     primary.kill()
     assert_not_saved(add_author(primary, "never"))
     reply = replica.fetch("GET", "/write/plain/?name=never")
     assert (reply.status, reply.get("Retry-After")) == (503, None)
     assert "<h1>Read-only</h1>" in reply.text
+    assert replica.fetch("GET", "/who/").get("Retry-After") == "2"
     assert_not_saved(reply := add_author(replica, "never"))
     assert reply.get("Content-Type") == "text/html; charset=utf-8"
     assert "<h1>Not saved</h1>" in reply.text

@@ -50,7 +50,7 @@ def test_frozen_data(store: Store, archive: frozen.Archive, origin: str, tmp_pat
     media = Store("media")
     with database.plain_file(source / "database"):
         before = everything(media)
-        assert version(media) == 1
+        assert version(media) == (1 if archive.format < 11 else 2)
         assert copying.write_out(media, tmp_path / "out")
         media.sweep()
         assert (version(media), everything(media)) == (database.VERSION, before)
