@@ -81,7 +81,7 @@ FAULTS = [
     ),
     Fault(
         "a query does not wait for what it has read",
-        "connection.saved_reads.wait(self.end_read)",
+        "connection.saved_reads.wait(None if connection.in_transaction else self.end_read)",
         "pass",
         "unconfirmed_reads",
     ),

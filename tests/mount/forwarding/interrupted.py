@@ -184,10 +184,10 @@ class Thread:
         found = self.rows(name)
         next_status, _ = self.fetch("POST", "plain", after)
         is_true = found in {200: (1,), 503: (0,)}.get(status, (0, 1)) and not self.rows(f"{name}-rolled-back")
-        # Without LiteFS a page must wait, unless some of its data is committed. A write does not start again.
-        is_true = is_true and not (method == "GET" and fault is supervisor and status == 500 and not found)
+        # Without LiteFS, a request whose view has not begun must wait.
+        is_true = is_true and not (fault is supervisor and status == 500 and not starts[name])
         is_true = is_true and not (b"<h1>Not saved</h1>" in content and found)
-        is_true = is_true and starts[name] <= (1 if method == "POST" else 2)
+        is_true = is_true and starts[name] <= 1
         if not is_true or next_status != 200 or self.rows(after) != 1:
             met = f"{method} {how}, {fault.what} x {fault.length}"
             self.mistakes.append(f"{met}: {status} with {found} rows, then {next_status} with {self.rows(after)}")

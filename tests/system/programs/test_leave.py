@@ -249,7 +249,7 @@ def move_to_sqlite(node: Node, project: Project) -> None:
     project.append("site_settings.py", code_after(PAGE, "the default storage:"))
     project.append("site_settings.py", code_after(PAGE, "is not atomic:"))
     project.run(code_after(PAGE, "and their locks:"))
-    project.append("site_settings.py", code_after(PAGE, "`NAME` on the nodes:"))
+    project.append("site_settings.py", code_after(PAGE, "the database on the nodes:"))
 
 
 def move_to_postgresql(database: dict[str, Any], project: Project) -> None:

@@ -50,8 +50,8 @@ class SavedReads:
     def wait(self, end_read: Callable[[], None] | None = None) -> None:
         """Return once the last statement's result is saved. Call this before the caller gets it. Raise UnconfirmedRead.
 
-        Pass `end_read` if the statement can run again. If this node has failed, the call then ends the statement, waits
-        until the node has only saved data again, and raises StaleConnection.
+        Pass `end_read`, which must release the connection's read lock, if the statement can run again. After a change
+        of the primary, the call then waits until the node has only saved data again, and raises StaleConnection.
         """
         if current_request.may_read_unconfirmed():
             return
@@ -63,7 +63,8 @@ class SavedReads:
         except NoStandby as error:
             raise self._as_error(error) from None
         except NotOnStandby as error:
-            if end_read is not None and self._may_run_again():
+            # A view in READS need not wait here: it starts again on another node.
+            if end_read is not None and not _is_in_reads():
                 # LiteFS cannot follow the next primary during a read.
                 end_read()
                 if wait_for(partial(_is_saved, self._file), self._file.settings.forwarding_timeout, PAUSE):
@@ -72,12 +73,15 @@ class SavedReads:
         if request := current_request.get():
             request.reads[self._file.alias] = self._txid
 
-    def _may_run_again(self) -> bool:
-        request = current_request.get()
-        # A view in READS need not wait here: it starts again on another node.
-        if request is not None and request.may_restart:
+    def must_check_snapshot(self) -> bool:
+        """Return True if a transaction on this connection should call `wait` as soon as it has begun.
+
+        Its first read would be too late: a replica cannot confirm its copy while the primary changes, and only BEGIN
+        can run again. On the primary, a planned change confirms all reads.
+        """
+        if not self._is_needed or self._role.is_writable or current_request.may_read_unconfirmed():
             return False
-        return not self._role.connection.in_transaction
+        return self._must_check_replica()
 
     def _as_error(self, reason: NotOnStandby) -> UnconfirmedRead:
         node = self._file.settings.cluster.this_name
@@ -167,10 +171,13 @@ def _is_loading() -> bool:
     return not apps.ready or loading.is_loading()
 
 
-def _may_read_without_standby() -> bool:
+def _is_in_reads() -> bool:
     request = current_request.get()
-    is_in_reads = request is not None and request.may_restart
-    return is_in_reads or _is_loading()
+    return request is not None and request.may_restart
+
+
+def _may_read_without_standby() -> bool:
+    return _is_in_reads() or _is_loading()
 
 
 def _is_saved(file: DatabaseFile) -> bool:
