@@ -15,7 +15,7 @@ from tests.support.visitor import Visitor, now
 
 
 def test_lease_expires_during_transaction(start_cluster: MakeCluster) -> None:
-    """The request runs again and writes once. Other requests succeed as well."""
+    """The request saves nothing, and does not start again. Other requests succeed."""
     node = start_cluster(1, server="gunicorn", django={"PAGES": "all"}, LEASE_TTL=2, FORWARDING_TIMEOUT=30).primary
     with ThreadPoolExecutor(8) as threads:
         with ExitStack() as pause:
@@ -26,10 +26,11 @@ def test_lease_expires_during_transaction(start_cluster: MakeCluster) -> None:
             node.wait_for(node.logged, "its commit is refused")
             waiting = threads.submit(add_author, node, "waiting")
             assert authors(node) == []
-        assert (reply.result().status, waiting.result().status) == (200, 200)
+        assert (reply.result().status, waiting.result().status) == (500, 200)
+        assert "<h1>Not saved</h1>" in reply.result().text
         names = [f"after-{number:02}" for number in range(40)]
         assert {each.status for each in threads.map(partial(add_author, node), names)} == {200}
-    assert authors(node) == [*names, "held", "waiting"]
+    assert authors(node) == [*names, "waiting"]
 
 
 def test_reads_continue_and_writes_resume(make_cluster: MakeCluster, server: str) -> None:
