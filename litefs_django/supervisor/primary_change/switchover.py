@@ -34,6 +34,7 @@ REQUEST_TRIPS = 3  # round trips of a request to another node: TCP, TLS and HTTP
 _POLL_INTERVAL = 0.002
 _ACKNOWLEDGEMENT_TIMEOUT = 0.5
 _REPORT_INTERVAL = 1.0
+_SHORTEST_WAIT_FOR_PAGES = 1.0  # seconds, if the writes have used up the time
 _SEE_STATUS = "Run litefs_status to see which node is the primary."
 
 
@@ -46,8 +47,8 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     # How long running writes may take to end. New writes wait, and give up after FORWARDING_TIMEOUT.
     writes: float = 15.0
-    # How long running pages may take to end. Short, because the whole site waits, and a long poll would never end.
-    pages: float = 1.0
+    # The part of that time in which running pages may end. The whole site waits meanwhile.
+    pages: float = 10.0
     commit_locks: float = 1.0
     requests: float = 2.0
     rest: float = 1.5 + LONG_READ
@@ -121,22 +122,24 @@ class Switchover:
 
     def _let_views_finish(self, gate: Gate) -> None:
         """Hold new views back, and wait for the running ones: first the writes, which need the role to finish."""
-        timeouts = self.timeouts
-        deadline = time.monotonic() + timeouts.writes
-        # A page can finish its read on a former primary, unless the next primary's writes wait for that node.
-        would_cancel_reads = timeouts.pages > 0 and self._would_be_only_standby()
-        if would_cancel_reads:
-            # The site runs as usual meanwhile.
-            wait_for(lambda: not self._has_long_read(gate), timeouts.writes / 2, _POLL_INTERVAL)
+        deadline = time.monotonic() + self.timeouts.writes
         gate.hold_back(Kind.WRITE)
-        self._wait_for_writes(gate, _seconds_until(deadline))
+        self._wait_for_writes(gate, self.timeouts.writes)
         gate.hold_back(Kind.PAGE)
-        wait_for(lambda: not gate.has_running(Kind.PAGE), timeouts.pages, _POLL_INTERVAL)
-        if would_cancel_reads:
-            self._wait_for_long_reads(gate, min(timeouts.writes / 2, _seconds_until(deadline)))
+        if self.timeouts.pages:
+            self._wait_for_pages(gate, deadline)
         # A page becomes a write when it calls a function with @never_repeat.
         self._wait_for_writes(gate, _seconds_until(deadline))
         self._check_canceled()
+
+    def _wait_for_pages(self, gate: Gate, deadline: float) -> None:
+        """Wait, because a page may write at its end. Go on after the timeout, because a long poll would never end."""
+        timeout = min(self.timeouts.pages, max(_seconds_until(deadline), _SHORTEST_WAIT_FOR_PAGES))
+        wait_for(lambda: not gate.has_running(Kind.PAGE) or self.is_canceled(), timeout, _POLL_INTERVAL)
+        # A page can finish its read on a former primary, unless the next primary's writes wait for that node.
+        if self._has_long_read(gate) and self._would_be_only_standby():
+            goal = "pages with a long read to end"
+            self._wait_for_views(lambda: self._has_long_read(gate), _seconds_until(deadline), goal)
 
     def _would_be_only_standby(self) -> bool:
         """Return True unless a third node with data follows this one, and could be the target's standby."""
@@ -150,11 +153,6 @@ class Switchover:
     def _has_long_read(self, gate: Gate) -> bool:
         """Return True while a page runs, and a process reports a long read."""
         return gate.has_running(Kind.PAGE) and self._readers_file.futile_until > boottime_ns()
-
-    def _wait_for_long_reads(self, gate: Gate, timeout: float) -> None:
-        # A read is reported only once it is long.
-        wait_for(lambda: not gate.has_running(Kind.PAGE), min(LONG_READ, timeout), _POLL_INTERVAL)
-        self._wait_for_views(lambda: self._has_long_read(gate), timeout, "pages with a long read to end")
 
     def _wait_for_writes(self, gate: Gate, timeout: float) -> None:
         self._wait_for_views(lambda: gate.has_running(Kind.WRITE), timeout, "requests that write to end")

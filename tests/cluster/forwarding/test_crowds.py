@@ -8,10 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from litefs_django.ipc.unfinished_requests import Kind, has_running
+from litefs_django.supervisor.primary_change.switchover import SwitchoverTimeouts
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.readers import Readers
 from tests.support.traffic import Traffic
 from tests.support.variants import exhaustive
+from tests.support.visitor import Visitor
 
 pytestmark = pytest.mark.slow
 
@@ -36,26 +38,18 @@ def test_reloads_and_promotions(start_cluster: MakeCluster, server: str, rounds:
     traffic.check(cluster)
 
 
-@pytest.mark.parametrize("kind", ["iterator", exhaustive("autocommit"), exhaustive("atomic")])
-def test_slow_pages_finish_on_the_former_primary(start_cluster: MakeCluster, kind: str) -> None:
-    cluster = start_cluster(server="wsgi", READS=[], LEASE_TTL=LONG_LEASE)
-    # A page in atomic() has the writer lock, so others would wait for it.
-    nodes = [cluster.replica] if kind == "atomic" else cluster.nodes
-    with Traffic(cluster.nodes, pause=0.2) as traffic, Readers(nodes, 1, (3, 4), [kind]) as readers:
-        for _ in range(2):
-            cluster.promote(cluster.replica)
-            readers.wait_for_pages()
-    assert [page for page in readers.pages if page.status != 200] == []
-    traffic.check(cluster)
-
-
-def test_a_change_waits_for_a_read_that_would_block_the_only_standby(start_cluster: MakeCluster) -> None:
-    cluster = start_cluster(server="wsgi", witnesses=1, READS=[], LEASE_TTL=LONG_LEASE)
+@pytest.mark.parametrize(
+    ("kind", "witnesses"), [("iterator", 0), ("iterator", 1), exhaustive("autocommit", 0), exhaustive("atomic", 0)]
+)
+def test_a_read_outlasts_the_wait_for_pages(start_cluster: MakeCluster, kind: str, witnesses: int) -> None:
+    """It finishes on the former primary. Beside a witness, the change waits for it: that node is the only standby."""
+    cluster = start_cluster(server="wsgi", witnesses=witnesses, READS=[], LEASE_TTL=LONG_LEASE)
     old = cluster.primary
-    with Traffic(cluster.data_nodes, pause=0.2) as traffic, ThreadPoolExecutor() as threads:
-        traffic.wait_for_writes()
-        page = threads.submit(old.fetch, "GET", "/page/iterator/?seconds=6")
+    for _ in range(2):  # a loop over fewer rows would have ended its read
+        assert Visitor().tag(old).status == 200
+    with ThreadPoolExecutor() as threads:
+        page = threads.submit(old.fetch, "GET", f"/page/{kind}/?seconds={SwitchoverTimeouts().pages + 3}")
         old.wait_for(lambda: has_running(old.run_path, Kind.PAGE), "the page runs")
         cluster.promote(cluster.replica)
+        assert Visitor().tag(cluster.primary).status == 200
         assert (page.result().status, page.result().json.get("node")) == (200, old.name)
-    traffic.check(cluster)

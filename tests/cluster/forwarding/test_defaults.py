@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import wait
 from contextlib import closing
 from pathlib import Path
 
@@ -98,6 +99,20 @@ def test_a_promotion_lets_a_slow_form_finish(shop: Cluster, requests: Requests) 
     assert [ran_on(reply.result()) for reply in later] == [new.name] * 3
     names = [*(f"later-{node.name}" for node in shop.nodes), "slow"]
     assert sorted(requests.service.calls) == sorted(new.tags()) == names
+
+
+def test_a_promotion_lets_a_slow_page_save(shop: Cluster, requests: Requests) -> None:
+    """A payment's return page calls the provider for longer than a second."""
+    old, (new, other) = shop.primary, shop.replicas
+    slow = requests.send(other, "page", "charge,wait,write", "GET /steps/")
+    old.wait_for_line("holds page")
+    promotion = requests.threads.submit(shop.promote, new)
+    with closing(RunningRequest(old.run_path)) as probe:
+        old.wait_for(lambda: probe.is_held_back(Kind.PAGE), "the promotion holds pages back")
+    assert not wait([promotion], timeout=2).done
+    requests.gate.touch()
+    promotion.result()
+    assert (ran_on(slow.result()), requests.service.calls, new.tags()) == (old.name, ["page"], ["page"])
 
 
 def wait_for_one_worker(node: Node) -> None:
