@@ -151,8 +151,10 @@ action=${1-}
 case $action in
 demo) shift && set -- -e example -- "$@" ;;
 test) shift ;;
-check) ;;
-*) fail "$usage" ;;
+check) [ $# = 1 ] || fail "check takes no arguments." "$usage" ;;
+-h | --help) echo "$usage" && exit ;;
+*) fail "${action:+Unknown command: $action
+}$usage" ;;
 esac
 
 check_fuse

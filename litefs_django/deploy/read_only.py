@@ -39,7 +39,7 @@ def place_for_lines(project: Path) -> list[str]:
 def advise(path: Path, project: Path, *, is_directory: bool = False) -> str:
     """Return how to allow a write to `path`. `project` is the directory of manage.py."""
     if _DATABASE.search(path.name):
-        return "Add this SQLite file to DATABASES."
+        return "Add this SQLite file to DATABASES. If it is a copy, write it to a directory in DIRECTORIES."
     directory = _directory_to_list(path if is_directory else path.parent, path.suffix)
     name = os.path.relpath(directory, project)
     # A deploy never updates the files of a listed directory.
