@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import sqlite3
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -216,7 +217,7 @@ def main() -> None:
     if connection.settings_dict["ATOMIC_REQUESTS"]:
         # Django forbids set_autocommit() in a transaction.
         del VIEWS["by_hand"]
-    # A GET runs the same code, but it can start again.
+    # A GET runs the same code, but its transaction begins differently.
     for method, how in [*(("POST", how) for how in VIEWS), ("GET", "in_atomic")]:
         for fault in faults():
             for first in count(1, step=supervisor.length if fault is supervisor else 1):
@@ -227,4 +228,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    # Django would import the views again, with another `starts`.
+    sys.modules[__spec__.name] = sys.modules[__name__]
     main()
