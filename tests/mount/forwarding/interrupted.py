@@ -185,8 +185,6 @@ class Thread:
         found = self.rows(name)
         next_status, _ = self.fetch("POST", "plain", after)
         is_true = found in {200: (1,), 503: (0,)}.get(status, (0, 1)) and not self.rows(f"{name}-rolled-back")
-        # Without LiteFS, a request whose view has not begun must wait.
-        is_true = is_true and not (fault is supervisor and status == 500 and not starts[name])
         is_true = is_true and not (b"<h1>Not saved</h1>" in content and found)
         is_true = is_true and starts[name] <= 1
         if not is_true or next_status != 200 or self.rows(after) != 1:

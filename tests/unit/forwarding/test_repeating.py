@@ -308,10 +308,12 @@ def test_a_commit_without_a_standby_keeps_pages_from_starting(
     site.forward_reads(monkeypatch)
     site.script = [(primary, answers)]
     monkeypatch.setattr(node, "lacks_standby", lambda: True)
-    monkeypatch.setattr(node, "has_unconfirmed_commit", lambda: site.slept < 1.5 * TIMEOUT)
+    monkeypatch.setattr(node, "has_unconfirmed_commit", lambda: True)
     assert_page(site.fetch("GET"), error_pages.NO_PRIMARY)
     assert not site.ran_on
-    assert (site.fetch("GET", "/reads/").status_code, site.slept) == (200, pytest.approx(TIMEOUT, abs=1))
+    slept = site.slept
+    assert (site.fetch("GET", "/reads/").status_code, site.slept) == (200, slept)
+    monkeypatch.setattr(node, "has_unconfirmed_commit", lambda: site.slept == slept)
     assert (site.fetch("GET").status_code, site.ran_on) == (200, [primary, primary])
 
 

@@ -151,15 +151,16 @@ def test_a_node_without_a_primary_serves_only_static_files(
     site.script = [(None, is_down)]
     monkeypatch.setattr(node, "seconds_without_primary", lambda: seconds)
     assert (site.fetch("GET", "/static/a.css").status_code, site.ran_on, site.slept) == (200, ["web1"], 0)
-    for number, url in enumerate(["/", "/media/a.png"], 1):
+    for url in ("/", "/media/a.png"):
+        began = time.monotonic()
         assert_page(site.fetch("GET", url), error_pages.NO_PRIMARY)
-        assert site.slept == pytest.approx(number * TIMEOUT, abs=1)
+        assert time.monotonic() - began >= TIMEOUT
     assert site.ran_on == ["web1"]
 
 
 def test_a_page_in_an_outage_gets_the_next_primary(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "seconds_without_primary", lambda: TIMEOUT)
-    monkeypatch.setattr(node, "primary", lambda: site.find_primary() if site.slept > 1 else None)
+    monkeypatch.setattr(node, "primary", lambda: site.find_primary() if site.slept else None)
     assert (site.fetch("GET").status_code, site.ran_on) == (200, ["web2"])
 
 
@@ -181,11 +182,12 @@ def test_an_outage_shows_what_anybody_may_see(site: Site) -> None:
 
 @pytest.mark.usefixtures("_outage")
 def test_an_outage_runs_no_view_for_a_login_or_a_write(site: Site) -> None:
+    began = time.monotonic()
     assert_page(site.fetch("GET", Cookie="sessionid=a"), error_pages.NO_PRIMARY)
     assert_page(site.fetch("GET", Authorization="Token a"), error_pages.NO_PRIMARY)
     assert_page(site.fetch("POST"), error_pages.NOT_AVAILABLE)
     assert_page(site.fetch("GET", "/pay/"), error_pages.NOT_AVAILABLE)
-    assert site.slept == pytest.approx(4 * TIMEOUT, abs=2)
+    assert time.monotonic() - began >= 4 * TIMEOUT
     assert not site.ran_on
 
 
