@@ -58,6 +58,8 @@ def test_threads_that_share_a_connection_write_one_after_the_other(connection: D
     threads[0].start()
     assert has_begun.wait(30)
     threads[1].start()
+    # Until then, the second thread must wait without blocking the process.
+    threads[1].join(0.2)
     may_end.set()
     for thread in threads:
         thread.join()

@@ -53,7 +53,7 @@ def test_commits_continue_only_if_litefs_cannot_hand_over(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(
-    ("defect", "writes", "pages"), [(None, 15, 1), (Defect.DISK_FULL, 2, 0), (Defect.SERVER_FAILS, 0, 0)]
+    ("defect", "writes", "pages"), [(None, 15, 10), (Defect.DISK_FULL, 2, 0), (Defect.SERVER_FAILS, 0, 0)]
 )
 def test_only_a_defect_interrupts_writes(
     monkeypatch: pytest.MonkeyPatch, defect: Defect | None, writes: float, pages: float
