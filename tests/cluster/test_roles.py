@@ -20,10 +20,11 @@ from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading import long_reads, read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.saved_reads import SavedReads
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
 from litefs_django.db.current_request import ViewTransaction
-from litefs_django.exceptions import NotPrimaryError
+from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.fixtures import StartPython
@@ -77,6 +78,12 @@ def shown_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     """On one's own LiteFS, connections know no deadline, and only the mount shows a lost role. "mount" fakes that."""
     if request.param == "mount":
         monkeypatch.setattr(DatabaseFile, "has_valid_lease", lambda file: True)
+
+
+@pytest.fixture
+def late_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction on a replica takes the read lock with its first query, as in the threads of READS."""
+    monkeypatch.setattr(SavedReads, "must_check_snapshot", lambda reads: False)
 
 
 def used(connection: DatabaseWrapper) -> DatabaseWrapper:
@@ -248,6 +255,17 @@ def test_the_new_connection_is_stale_too(
     assert "new" in new_names(there)
 
 
+def test_the_promotion_cancels_a_long_block_with_a_confirmed_snapshot(cluster: Cluster, there: DatabaseWrapper) -> None:
+    """The block has the read lock from its BEGIN, and the new primary cannot write until it ends."""
+    with pytest.raises(ReadCanceled), transaction.atomic(using=there.alias):  # noqa: PT012
+        promote(cluster, there)
+        create(there)
+    assert new_names(there) == set()
+    create_in_atomic(there)
+    assert new_names(there) == {"new"}
+
+
+@pytest.mark.usefixtures("late_snapshot")
 def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
     """The connection is read-only. When the block runs again it gets a new one."""
     with (  # noqa: PT012
@@ -261,6 +279,7 @@ def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(cluster: Cl
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("late_snapshot")
 def test_a_transaction_by_hand_can_be_run_again_after_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
     with there.cursor() as cursor:
         cursor.execute("BEGIN")
