@@ -22,7 +22,7 @@ from litefs_django.forwarding.wire import envelope, signing
 from litefs_django.forwarding.wire.body import Body
 from litefs_django.forwarding.wire.http_client import IS_UWSGI
 from litefs_django.forwarding.wire.slow_responses import Extension, OldPrimaryTimeout, has_answered
-from litefs_django.forwarding.wire.transport import OutgoingRequest
+from litefs_django.forwarding.wire.transport import OutgoingRequest, PrimaryResponse
 
 # Seconds after a node's last response in which pages go there directly. If it has died since, these pages fail.
 JUST_ANSWERED = 0.05
@@ -84,6 +84,10 @@ class Attempt:
     def may_send_copy(self) -> bool:
         """True for a page to a node that has answered before. A proxy's "100 Continue" proves no running worker."""
         return not self._is_write and self._earlier is not None
+
+    def is_refused_by(self, response: PrimaryResponse) -> bool:
+        """Only a signature proves that the node has done nothing. A view or a proxy may send a refusal's status."""
+        return response.refusal is not None and self._signer.is_refusal(response.refusal, self.signature)
 
     def note_answer(self) -> None:
         """Record that the node's middleware has responded. So it is alive, and has a record of this request."""
