@@ -39,7 +39,7 @@ class _Answer(NamedTuple):
 
 # The last response that this process has received from each node.
 _answers: dict[str, _Answer] = {}
-# Names of nodes to which something on the way changes headers or the path.
+# Names of nodes that get changed headers or paths, for example from a proxy.
 changed_on_way: set[str] = set()
 
 

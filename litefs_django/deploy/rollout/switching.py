@@ -115,7 +115,7 @@ class Switch:
     def together(
         self, title: str, while_held: Callable[[], None] = lambda: None, aliases: Sequence[str] | None = None
     ) -> None:
-        """Stop the old release everywhere before the new one migrates these databases. Requests wait meanwhile."""
+        """Stop the old release everywhere before the new one migrates these databases, while requests wait."""
 
         def switch(machine: Machine) -> None:
             machine.change("switch_and_publish", *self._intent.switch_arguments)

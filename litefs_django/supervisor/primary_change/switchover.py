@@ -47,7 +47,7 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     # How long running writes may take to end. New writes wait, and give up after FORWARDING_TIMEOUT.
     writes: float = 15.0
-    # The part of that time in which running pages may end. The whole site waits meanwhile.
+    # How much of `writes` running pages may take to end. New requests wait during this time.
     pages: float = 10.0
     commit_locks: float = 1.0
     requests: float = 2.0

@@ -76,8 +76,8 @@ class SavedReads:
     def must_check_snapshot(self) -> bool:
         """Return True if a transaction on this connection should call `wait` as soon as it has begun.
 
-        Its first read would be too late: a replica cannot confirm its copy while the primary changes, and only BEGIN
-        can run again. On the primary, a planned change confirms all reads.
+        Waiting at the first read is too late: a replica cannot confirm its copy while the primary changes, and only
+        BEGIN can run again. On the primary, a planned change confirms all reads.
         """
         if not self._is_needed or self._role.is_writable or current_request.may_read_unconfirmed():
             return False
