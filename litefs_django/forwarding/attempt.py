@@ -23,6 +23,7 @@ from litefs_django.forwarding.wire.body import Body
 from litefs_django.forwarding.wire.http_client import IS_UWSGI
 from litefs_django.forwarding.wire.slow_responses import Extension, OldPrimaryTimeout, has_answered
 from litefs_django.forwarding.wire.transport import OutgoingRequest, PrimaryResponse
+from litefs_django.ipc import overload
 
 # Seconds after a node's last response in which pages go there directly. If it has died since, these pages fail.
 JUST_ANSWERED = 0.05
@@ -109,7 +110,7 @@ class Attempt:
         # After a failure, connect directly: the primary may be unable to reach its own URL.
         may_tunnel = self._body.length <= MAX_TUNNELED and name not in wait.unreachable and node.is_holder(name)
         identity = https_identity(settings)
-        extension = Extension(self.url, identity, settings.forwarding_timeout)
+        extension = Extension(self.url, identity, settings.forwarding_timeout, self._find_patience)
         return OutgoingRequest(
             url=self.url.rstrip("/"),
             method=parts.method,
@@ -131,6 +132,10 @@ class Attempt:
             has_answered=partial(has_answered, self.url, identity),
             is_gone=partial(node.has_successor, name),
         )
+
+    def _find_patience(self) -> float:
+        """Return for how long the primary's server may be silent. Its supervisor decides that: it keeps the role."""
+        return overload.read_longest_view(self._settings.run_path) if node.is_holder(self.primary.name) else 0.0
 
     def _as_copy(self) -> signing.SignedParts:
         """Name a record from before the first copy. A node without that one has lost its records, as in a reboot."""

@@ -17,6 +17,8 @@ DIRECTORY = "overload"
 HEADER = "Litefs-Overloaded"  # marks the 503 of an overload; no part of the request has run
 
 _PROGRESS = "progress"
+_WORKER_TIMEOUT = "worker_timeout"
+_DEFAULT_WORKER_TIMEOUT = 30.0  # seconds; that of gunicorn
 _LIFETIME = 20.0  # seconds; a process renews its file every 5 s
 _MAX_VIEWS = 20
 _MAX_NAME = 80  # characters
@@ -72,7 +74,7 @@ def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], h
 
 
 def record_progress(run_path: Path) -> None:
-    """Note that this worker has just started, or has worked on a request of the site. Never raise an error."""
+    """Note that this worker has worked on a request of the site. Never raise an error."""
     with suppress(OSError):
         (run_path / DIRECTORY / _PROGRESS).touch()
 
@@ -82,6 +84,27 @@ def has_made_progress(run_path: Path, seconds: float) -> bool:
     with suppress(OSError):
         return abs(time.time() - (run_path / DIRECTORY / _PROGRESS).lstat().st_mtime) < seconds
     return False
+
+
+def record_worker_timeout(run_path: Path, seconds: float) -> None:
+    """Note for how long gunicorn waits for a silent worker. Never raise an error."""
+    with suppress(OSError):
+        (run_path / DIRECTORY / _WORKER_TIMEOUT).write_text(str(seconds))
+
+
+def read_worker_timeout(run_path: Path) -> float:
+    """Return the seconds of `record_worker_timeout`, but at least gunicorn's default. Other servers record none."""
+    with suppress(OSError, ValueError):
+        return max(float((run_path / DIRECTORY / _WORKER_TIMEOUT).read_text()), _DEFAULT_WORKER_TIMEOUT)
+    return _DEFAULT_WORKER_TIMEOUT
+
+
+def read_longest_view(run_path: Path) -> float:
+    """Return the seconds for which running views may explain a server's silence.
+
+    gunicorn ends a view that blocks its worker for the timeout. But a second slow view may follow the first at once.
+    """
+    return 2 * read_worker_timeout(run_path)
 
 
 def read(run_path: Path) -> Overload:

@@ -73,8 +73,8 @@ class Watchdog:
         with suppress(OSError, ValueError, RuntimeError):
             faulthandler.enable(sys.__stderr__ or 2)
         if self._settings is not None:
-            # From now on, the supervisor knows that this server records its progress.
-            overload.record_progress(self._settings.run_path)
+            # With a timeout of 0, gunicorn would wait forever, but this class does not.
+            overload.record_worker_timeout(self._settings.run_path, self._worker.cfg.timeout or HUNG)
         Loop("watchdog", self.check, _INTERVAL).start()
 
     def check(self) -> None:

@@ -20,7 +20,7 @@ class ProcessStat:
     pid: int
     parent: int
     session: int
-    cpu_ticks: int  # user time and system time
+    is_stopped: bool  # by a signal, such as SIGSTOP
     resident_pages: int
 
 
@@ -35,7 +35,7 @@ def read_processes() -> list[ProcessStat]:
                     pid=int(path.parent.name),
                     parent=int(fields[1]),
                     session=int(fields[3]),
-                    cpu_ticks=int(fields[11]) + int(fields[12]),
+                    is_stopped=fields[0] == b"T",
                     resident_pages=int(fields[21]),
                 )
                 processes.append(process)

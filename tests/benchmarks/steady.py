@@ -3,7 +3,8 @@
 Three deployed machines share one core, and have a backup. A crowd requests a page that computes for 50 ms, at 1.5 times
 the site's capacity, and three visitors a second write. Meanwhile, a new release is deployed every five minutes, and
 machines freeze for half a second: the primary's in two of three cases. Every second pause comes after 35 quiet
-seconds, so that it can meet the shortest lease. LITEFS_BENCH_MINUTES is the duration.
+seconds, so that it can meet the shortest lease. About once a minute, a form keeps the GIL for 7 to 25 seconds.
+LITEFS_BENCH_MINUTES is the duration.
 
 A false failover is any lost lease, also if the same node gets the next one, and any handover for a defect.
 """
@@ -44,6 +45,8 @@ OVERLOAD = 1.5
 PAUSE = 0.5  # seconds
 GAPS = (35, 5)  # seconds before a pause
 DEPLOY_INTERVAL = 300  # seconds
+BLOCKS = (25, 7, 20, 12)  # seconds for which a form keeps the GIL
+BLOCK_GAP = 40  # seconds between two such forms
 
 
 def run() -> list[dict[str, Any]]:
@@ -60,6 +63,7 @@ def run() -> list[dict[str, Any]]:
         ):
             pausing = pool.submit(_pause_machines, machines, ending)
             deploying = pool.submit(_deploy_releases, project, ending)
+            blocking = pool.submit(_block_server, machines, ending)
             time.sleep(60 * MINUTES)
             ending.set()
         statuses = [_status(machines, number) for number in NUMBERS]
@@ -73,17 +77,20 @@ def run() -> list[dict[str, Any]]:
             for number in NUMBERS:
                 print(machines.run(number, "journalctl --unit=litefs-site | grep -E '(litefs_run|lease) \\|'"))
         leases = pausing.result()
+        saved = {visit.text for visit in writes if visit.status == 200}
+        saved |= {text for text, status in blocking.result().items() if status == 200}
         return [
             {
                 "minutes": MINUTES,
                 "capacity, pages/s": round(capacity, 1),
                 "pages by status": dict(Counter(visit.status for visit in pages)),
                 "writes by status": dict(Counter(visit.status for visit in writes)),
+                "forms that keep the GIL, by status": dict(Counter(blocking.result().values())),
                 "releases": dict(Counter(deploying.result())),
                 "pauses": len(leases),
                 "the lease before them, s (least, median, most)": [round(of(leases), 2) for of in (min, median, max)],
                 "pauses with the shortest lease": leases.count(min(leases)),
-                "lost writes": sum(visit.status == 200 and visit.text not in stored for visit in writes),
+                "lost writes": len(saved - stored),
                 "false failovers": len(sessions) - 1 + len(handovers),
             }
         ]
@@ -147,6 +154,18 @@ def _pause_machines(machines: Machines, ending: threading.Event) -> list[float]:
         leases.append(lease["renewed_for"] or lease["ttl"])
         print(f"Paused web{number}. The lease: {lease['node']}, grant {lease['grant']}, {leases[-1]:.2f} s", flush=True)
     return leases
+
+
+def _block_server(machines: Machines, ending: threading.Event) -> dict[str, int]:
+    """Return the status of each form, by its text."""
+    statuses = {}
+    for number, seconds in enumerate(itertools.cycle(BLOCKS)):
+        if ending.wait(BLOCK_GAP):
+            break
+        text = f"block-{number}"
+        statuses[text], _ = request(machines, random.choice(NUMBERS), f"/crowd/blocks/?seconds={seconds}", text)
+        print(f"A form has kept the GIL for {seconds} s: {statuses[text]}", flush=True)
+    return statuses
 
 
 def _deploy_releases(project: Project, ending: threading.Event) -> list[str]:

@@ -270,10 +270,9 @@ DOCUMENTED = {
     "It is stopped, restarted or updated: 0.22 s (0.25 s)": [Case(PRIMARY, stop, another_takes_over, 0.25)],
     "You promote another node: 0.25 s (0.28 s)": [Case(PRIMARY, promote_another, another_takes_over, PLANNED_CHANGE)],
     # A node pauses after a handover for this reason, so each cluster has one such case.
-    "Its application server hangs: 4.7 s (6.8 s), or 10 s if it may be only busy. If a running request has already "
-    "committed something, the primary gives it time to finish, and the pause is up to 40 s": [
-        Case(PRIMARY, hang_server, server_is_replaced, 10),
-        Case(PRIMARY, hang_server, server_is_replaced, 40, {"after_commit": True}, server="uvicorn"),
+    "Its application server is stopped by a signal: 4.7 s (6.8 s)": [
+        Case(PRIMARY, hang_server, server_is_replaced, 6.8),
+        Case(PRIMARY, hang_server, server_is_replaced, 6.8, {"after_commit": True}, server="uvicorn"),
     ],
     "Its disk or its commits hang or fail: up to 12 s": [Case(PRIMARY, "disk: hangs", another_takes_over, 12)],
     "Its disk is full: until a node with space has taken over; writes wait": [

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
 from http.client import HTTPException
@@ -113,13 +114,19 @@ class OldPrimaryTimeout:
         return now >= self._since + OLD_PRIMARY_TIMEOUT
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class Extension:
-    """Restarts a `timeout` whenever the server at `url` proves to be alive."""
+    """Restarts a `timeout` whenever the server at `url` proves to be alive.
+
+    A view that keeps the GIL lets no health check through. `patience` returns the seconds of silence for which the
+    server may still be busy in that way.
+    """
 
     url: str
     identity: Identity | None
     timeout: float
+    patience: Callable[[], float] = lambda: 0.0
+    _added_in_silence: float = field(default=0.0, init=False)
 
     # The latest deadline that this process has extended. Until then, server/watchdog.py takes no worker for stuck.
     last_deadline: ClassVar[float] = -inf
@@ -129,14 +136,20 @@ class Extension:
         now = time.monotonic()
         deadline = now + left
         # The last sign of life has restarted the timeout. Only an answer after _SILENCE from then restarts it again.
-        restarted_at = deadline - self.timeout
+        restarted_at = deadline - self.timeout - self._added_in_silence
         silent_at = restarted_at + _SILENCE
         if now < silent_at:
             return 0.0
         probe = _get_probe(self.url)
-        if probe.answered_at < silent_at:
+        if probe.answered_at >= silent_at:
+            self._added_in_silence = 0.0
+            new_deadline = probe.answered_at + self.timeout
+        else:
             probe.start(self.identity)
-            return 0.0
-        new_deadline = probe.answered_at + self.timeout
+            if left > 0:
+                return 0.0
+            # Only a step at a time, because the patience ends with the server's role.
+            new_deadline = max(deadline, min(now + _PROBE_TIMEOUT, restarted_at + self.patience()))
+            self._added_in_silence += new_deadline - deadline
         Extension.last_deadline = max(Extension.last_deadline, new_deadline)
         return new_deadline - deadline

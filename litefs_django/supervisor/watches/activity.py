@@ -79,10 +79,8 @@ def find_sleep(pid: int, thread: int) -> tuple[str, ...] | None:
     return fields["voluntary_ctxt_switches"], fields["nonvoluntary_ctxt_switches"]
 
 
-def cpu_seconds(session: int) -> float:
-    """Return the CPU time of the running processes of a session."""
-    ticks = sum(process.cpu_ticks for process in read_processes() if process.session == session)
-    return ticks / os.sysconf("SC_CLK_TCK")
+def has_stopped_process(session: int) -> bool:
+    return any(process.is_stopped for process in read_processes() if process.session == session)
 
 
 def is_stopped(pid: int) -> bool:

@@ -19,7 +19,6 @@ from litefs_django.cluster.peers.repeated_checks import RepeatedChecks
 from litefs_django.ipc import overload, unfinished_requests
 from litefs_django.ipc.unfinished_requests import Kind
 from litefs_django.supervisor.processes.application import ApplicationProcess
-from litefs_django.supervisor.processes.children import ChildProcess
 from litefs_django.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django.supervisor.reports import Reports
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
@@ -33,11 +32,10 @@ logger = logging.getLogger(__name__)
 
 # Seconds.
 TIMEOUT = 8.0  # without an answer, after which a server fails
-TIMEOUT_OF_HANG = 3.5  # the same if the server cannot just be busy
-TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
+TIMEOUT_OF_STOP = 3.5  # the same if a signal has stopped one of its processes
 START_TIME = 30.0  # for a server to load the project
 RELOAD_TIME = 60.0
-_IDLE_WINDOW = 1.0  # for measuring the CPU use of a silent server
+_STOP_INTERVAL = 1.0  # between two looks at the processes of a silent server
 _INTERVAL = 4.0  # between two checks of a server that answers
 _PRIMARY_INTERVAL = 1.0  # the same for the primary's own server
 _RETRY_INTERVAL = 1.0  # from the start of a failed check to the next one
@@ -45,8 +43,6 @@ _MAX_CLOCK_DELAY = 2.0  # the time in a slower response is too inexact
 _COMPLAINT_TIMEOUT = 2.0
 # A node complains after each failed check. Between two complaints lie at most one check and the delivery of both.
 _MAX_COMPLAINT_GAP = TIMEOUT + 2 * _COMPLAINT_TIMEOUT
-
-_IDLE_SHARE = 0.03  # of a core; a hanging server uses at most this much
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,33 +219,18 @@ class OwnServerProbe(ServerProbe):
             super().check()
 
     def _ask_for_liveness(self, began: float) -> HealthCheckResult:
-        """Wait as long as a busy server may need. But let a server that surely hangs fail sooner."""
+        """Wait as long as a busy server may need. But let a stopped one fail sooner."""
         answer = run_in_thread(partial(self._ask, "liveness", TIMEOUT))
-        wait([answer], TIMEOUT_OF_HANG - _IDLE_WINDOW)
+        wait([answer], TIMEOUT_OF_STOP)
         while not answer.done() and (server := self._app.application):
-            used = activity.cpu_seconds(server.pid)
-            if not wait([answer], _IDLE_WINDOW).done and self._surely_hangs(server, used):
-                self._judge(HealthCheckResult(error="timed out"), self._begin_failure(began), TIMEOUT_OF_HANG)
+            if activity.has_stopped_process(server.pid):
+                self._judge(HealthCheckResult(error="stopped"), self._begin_failure(began), TIMEOUT_OF_STOP)
+            wait([answer], _STOP_INTERVAL)
         outcome = answer.result()
         if outcome.status is not None:
             # The answer may have come just before the failure began.
             self._end_failure()
         return outcome
-
-    def _surely_hangs(self, server: ChildProcess, used: float) -> bool:
-        """Return True if no work explains the server's silence. `used` is its CPU time _IDLE_WINDOW ago."""
-        if activity.is_stopped(server.pid):
-            return True
-        # A view may hold the GIL, or a new worker may be loading the site.
-        if abs(activity.cpu_seconds(server.pid) - used) > _IDLE_SHARE * _IDLE_WINDOW:
-            return False
-        run_path = self._config.run_path
-        # Only this package's workers record their progress, and they let health checks skip the queue.
-        has_own_workers = overload.has_made_progress(run_path, time.monotonic() - server.start_time)
-        if not has_own_workers or overload.has_made_progress(run_path, TIMEOUT_OF_HANG):
-            return False
-        # A slow write can block an event loop, and a handover would interrupt it.
-        return not unfinished_requests.has_running(run_path, Kind.WRITE)
 
     def _on_answer(self, status: int) -> None:
         is_first_answer = self._answered_at == -math.inf
@@ -278,10 +259,10 @@ class OwnServerProbe(ServerProbe):
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
         # Set the excuse first: a fault without one starts a handover.
-        self.is_excused = self._has_harmless_cause(silent_for, now)
+        self.is_excused = self._has_harmless_cause(outcome, silent_for, now)
         self._update_fault(outcome, silent_for, timeout)
 
-    def _has_harmless_cause(self, silent_for: float, now: float) -> bool:
+    def _has_harmless_cause(self, outcome: HealthCheckResult, silent_for: float, now: float) -> bool:
         """Return True if the server is silent for a reason for which the node should keep the role."""
         server = self._app.application
         if server is None:
@@ -291,12 +272,18 @@ class OwnServerProbe(ServerProbe):
         is_reloading = now < self._app.signalled_at + RELOAD_TIME
         if is_starting or is_reloading:
             return True
-        # After a switchover, a request that has committed a part of its changes could not continue.
-        may_finish = silent_for < TIMEOUT_OF_UNFINISHED and not activity.is_stopped(server.pid)
-        if may_finish and unfinished_requests.has_running(self._config.run_path, Kind.PARTLY_SAVED):
+        if self._may_be_busy(outcome, silent_for) and not activity.has_stopped_process(server.pid):
             return True
         # All threads of the server may be waiting for that write.
         return self._is_other_process_writing(server.pid)
+
+    def _may_be_busy(self, outcome: HealthCheckResult, silent_for: float) -> bool:
+        """Return True while a slow view may explain the silence. The next primary would get such requests, too."""
+        run_path = self._config.run_path
+        if unfinished_requests.has_running(run_path, Kind.PAGE, Kind.WRITE, Kind.PARTLY_SAVED):
+            return silent_for < overload.read_longest_view(run_path)
+        # Other code can keep the GIL, too, or a new worker may be loading the site.
+        return outcome.has_timed_out and silent_for < overload.read_worker_timeout(run_path)
 
     def _is_other_process_writing(self, server: int) -> bool:
         for database in self._config.databases:

@@ -19,7 +19,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.static import serve
 
 from litefs_django.decorators import never_repeat, runs_on_primary, writes
-from tests.support.project import shop_views, urls
+from tests.support.project import left_views, shop_views, urls
 from tests.support.project.models import Tag
 from tests.support.project.views import node, respond, who
 
@@ -100,6 +100,7 @@ urlpatterns = [
     path("writes/", writes(_run_view)),
     path("writes/who/", writes(who)),
     path("static/<path:name>", lambda request, name: serve(request, name, settings.STATIC_ROOT)),
+    *left_views.urlpatterns,
     *shop_views.urlpatterns,
     *urls.urlpatterns,
 ]

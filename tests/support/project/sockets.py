@@ -32,7 +32,7 @@ def _save(name: str) -> None:
 def _describe(scope: Any) -> str:
     return json.dumps(
         {
-            "node": settings.LITEFS["NODE"],
+            "node": settings.LITEFS.get("NODE"),
             "path": scope["path"],
             "query": scope["query_string"].decode(),
             "scheme": scope["scheme"],
@@ -44,7 +44,10 @@ def _describe(scope: Any) -> str:
 
 
 async def _consume(scope: Any, receive: Any, send: Any) -> None:
-    """Send the scope, and then each message back. "save NAME" also writes a tag, and "close CODE" closes."""
+    """Send the scope, and then each message back. "save NAME" also writes a tag, and "close CODE" closes.
+
+    /online/NAME writes that tag when its connection has ended.
+    """
     await receive()
     os.write(1, f"a consumer runs for {scope['path']}\n".encode())
     if scope["path"] == "/closed/":
@@ -65,4 +68,6 @@ async def _consume(scope: Any, receive: Any, send: Any) -> None:
         if command == "save":
             await _save(argument)
         await send(message | {"type": "websocket.send"})
+    if scope["path"].startswith("/online/"):
+        await _save(scope["path"].removeprefix("/online/"))
     os.write(1, f"{scope['path']} is closed with {int(message['code'])}\n".encode())

@@ -20,7 +20,7 @@ SLOTS = {"wsgi": 16, "asgi": 192}  # requests of one path that a worker runs at 
 _STEP = 16_000  # bytes per second of a slow transfer
 _DOWNLOADS = (("/crowd/served/", ""), ("/crowd/served/", "Range: bytes=0-\r\n"), ("/crowd/opened/", ""))
 _PAGES = f"""
-import os, time
+import collections, itertools, os, time
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.http import FileResponse, HttpResponse
@@ -39,6 +39,14 @@ def computes(request):
     end = time.thread_time() + 0.05
     while time.thread_time() < end:
         sum(range(5000))
+    return HttpResponse(os.environ["NODE"])
+
+@csrf_exempt
+def blocks(request):
+    # One call into C, as for a regular expression, which keeps the GIL.
+    end = time.monotonic() + float(request.GET["seconds"])
+    collections.deque(itertools.takewhile(end.__gt__, iter(time.monotonic, None)), maxlen=0)
+    Entry.objects.create(text=request.POST["text"])
     return HttpResponse(os.environ["NODE"])
 
 def reads(request):
@@ -66,7 +74,7 @@ def served(request):
 def opened(request):
     return FileResponse(default_storage.open("large"))
 
-views = (waits, computes, reads, fill, upload, store, served, opened)
+views = (waits, computes, blocks, reads, fill, upload, store, served, opened)
 urlpatterns = [path(f"crowd/{{view.__name__}}/", view) for view in views]
 """
 

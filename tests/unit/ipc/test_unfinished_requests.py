@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
+from random import Random
 
 import pytest
 from django.http import HttpRequest
@@ -40,6 +42,30 @@ def test_the_gate_holds_back_one_kind_until_it_closes(gate: Gate, tmp_path: Path
             assert list(filter(request.is_held_back, Kind)) == [Kind.WRITE]
             assert not gate.has_running(Kind.WRITE)
         assert not request.is_held_back(Kind.WRITE)
+
+
+def test_the_gate_lists_all_work_with_its_views(gate: Gate, tmp_path: Path) -> None:
+    chance = Random(0)
+    started = [(chance.choice(list(Kind)), chance.choice([None, 0, 1, 65535])) for _ in range(100)]
+    began = time.monotonic()
+    with ExitStack() as stack:
+        for kind, view in started:
+            stack.enter_context(closing(RunningRequest(tmp_path, view))).count_as(kind)
+        found = gate.list_running()
+    assert {(work.kind, work.view) for work in found} == set(started)
+    assert all(work.start is None or began - 0.001 <= work.start <= time.monotonic() + 0.001 for work in found)
+    assert not gate.list_running()
+
+
+def test_the_gate_holds_back_single_views(gate: Gate, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        requests = [stack.enter_context(closing(RunningRequest(tmp_path, view))) for view in (0, 1, 2, 65535)]
+        assert not requests[0].is_change_planned()
+        gate.hold_back_view(1)
+        gate.hold_back_view(65535)
+        assert requests[0].is_change_planned()
+        assert [request.is_view_held_back() for request in requests] == [False, True, False, True]
+        assert not gate.list_running()
 
 
 def test_a_child_of_a_view_does_not_keep_it_running(gate: Gate, tmp_path: Path) -> None:

@@ -80,8 +80,11 @@ def test_slow_view(monkeypatch: pytest.MonkeyPatch, is_async: bool, health: int 
             assert response.status_code == 204
 
 
+@pytest.mark.parametrize("patience", [0, 60])
 @pytest.mark.parametrize("alive_for", [0, 17, 31, 50, 200])
-def test_a_higher_timeout_never_shortens_the_wait(monkeypatch: pytest.MonkeyPatch, alive_for: float) -> None:
+def test_a_higher_timeout_never_shortens_the_wait(
+    monkeypatch: pytest.MonkeyPatch, alive_for: float, patience: float
+) -> None:
     monkeypatch.setattr(Extension, "last_deadline", -inf)
 
     def wait(timeout: float) -> float:
@@ -95,7 +98,7 @@ def test_a_higher_timeout_never_shortens_the_wait(monkeypatch: pytest.MonkeyPatc
         probe = SimpleNamespace(answered_at=-inf, start=ask)
         monkeypatch.setattr(slow_responses, "_get_probe", lambda url: probe)
         monkeypatch.setattr(slow_responses, "time", SimpleNamespace(monotonic=lambda: now))
-        extension = Extension("http://127.0.0.1", None, timeout)
+        extension = Extension("http://127.0.0.1", None, timeout, lambda: patience)
         deadline = timeout
         while now < deadline:
             now += 0.25
@@ -104,7 +107,7 @@ def test_a_higher_timeout_never_shortens_the_wait(monkeypatch: pytest.MonkeyPatc
 
     waits = [wait(timeout) for timeout in range(20, 100)]
     assert waits == sorted(waits)
-    assert waits[0] >= alive_for
+    assert max(alive_for, patience) <= waits[0] <= alive_for + max(patience, 20)
 
 
 def test_an_answer_and_a_refused_connection_are_reactions() -> None:

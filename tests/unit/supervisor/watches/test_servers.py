@@ -61,6 +61,8 @@ class Server(LocalServer):
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     with Server(tmp_path) as server:
         monkeypatch.setattr(servers, "time", Mock(monotonic=lambda: server.now))
+        # The tests' own session may have a process that another test has stopped.
+        monkeypatch.setattr(activity, "has_stopped_process", lambda session: False)
         yield server
 
 
@@ -104,10 +106,22 @@ def test_deploy_holds_requests_and_migrates(server: Server, tmp_path: Path) -> N
     assert server.seconds_until_handover() == 28
 
 
-def test_request_that_has_committed_a_part_has_more_time(server: Server, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [Kind.PAGE, Kind.WRITE, Kind.PARTLY_SAVED])
+def test_a_running_view_has_more_time_than_gunicorn_gives_it(server: Server, tmp_path: Path, kind: Kind) -> None:
     with closing(unfinished_requests.RunningRequest(tmp_path)) as request:
-        request.count_as(unfinished_requests.Kind.PARTLY_SAVED)
-        assert server.seconds_until_handover() == 30
+        request.count_as(kind)
+        assert server.seconds_until_handover() == 60
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(None, 30), (10, 30), (50, 50)])
+def test_a_silent_server_has_as_much_time_as_gunicorn_gives_it(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, timeout: int | None, seconds: int
+) -> None:
+    if timeout:
+        (tmp_path / overload.DIRECTORY).mkdir()
+        overload.record_worker_timeout(tmp_path, timeout)
+    monkeypatch.setattr(server.probe._client._checks, "ask", Mock(side_effect=TimeoutError))
+    assert server.seconds_until_handover() == seconds
 
 
 def test_another_process_writes(server: Server, tmp_path: Path) -> None:
@@ -151,40 +165,19 @@ def test_a_server_that_completes_requests_is_only_busy(
     assert server.seconds_until_handover() is not None
 
 
-@pytest.mark.parametrize(
-    ("is_stopped", "load", "last_progress", "running", "fails_early"),
-    [
-        pytest.param(True, 0, None, Kind.PARTLY_SAVED, True, id="stopped"),
-        pytest.param(False, 0.01, 60, Kind.PAGE, True, id="our worker hangs"),
-        pytest.param(False, 0.5, 60, Kind.PAGE, False, id="it computes, or loads the site"),
-        pytest.param(False, 0, 60, Kind.WRITE, False, id="it may be in a slow write"),
-        pytest.param(False, 0, 0, Kind.PAGE, False, id="it is busy"),
-        pytest.param(False, 0, None, Kind.PAGE, False, id="another server may be busy"),
-    ],
-)
-def test_only_a_server_that_surely_hangs_fails_early(
-    server: Server,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    is_stopped: bool,
-    load: float,
-    last_progress: int | None,
-    running: Kind,
-    fails_early: bool,
+@pytest.mark.parametrize("is_stopped", [True, False])
+def test_only_a_stopped_server_fails_early(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopped: bool
 ) -> None:
-    monkeypatch.setattr(activity, "is_stopped", lambda pid: is_stopped)
-    monkeypatch.setattr(activity, "cpu_seconds", lambda session: load * server.now)
-    if last_progress is not None:
-        (tmp_path / overload.DIRECTORY).mkdir()
-        overload.record_progress(tmp_path)
-        os.utime(tmp_path / overload.DIRECTORY / "progress", (0, time.time() - last_progress))
+    monkeypatch.setattr(activity, "has_stopped_process", lambda session: is_stopped)
     has_failed = []
 
-    def wait(futures: list[Future[servers.HealthCheckResult]], timeout: float) -> Mock:
+    def wait(futures: list[Future[servers.HealthCheckResult]], timeout: float) -> None:
         """The answer comes after 5 s."""
         has_failed.append(bool(server.probe.fault) and not server.probe.is_excused)
         server.now += timeout
-        return Mock(done=server.now >= 1005 and futures[0].result())
+        if server.now >= 1005:
+            futures[0].result()
 
     def ask(check: str, timeout: float) -> servers.HealthCheckResult:
         wait_until(lambda: server.now >= 1005, "the server answers")
@@ -193,15 +186,15 @@ def test_only_a_server_that_surely_hangs_fails_early(
     monkeypatch.setattr(servers, "wait", wait)
     monkeypatch.setattr(server.probe._client, "ask", ask)
     with closing(unfinished_requests.RunningRequest(tmp_path)) as request:
-        request.count_as(running)
+        request.count_as(Kind.WRITE)
         server.probe.check()
-    assert has_failed[:3] == [False, False, fails_early]
+    assert has_failed[:2] == [False, is_stopped]
     assert not server.probe.fault
 
 
-def test_the_cpu_time_of_a_server_includes_its_workers() -> None:
-    with subprocess.Popen(["sh", "-c", "(while :; do :; done) & wait"], start_new_session=True) as master:
+def test_a_stopped_worker_counts() -> None:
+    with subprocess.Popen(["sh", "-c", "sh -c 'kill -STOP $$' & wait"], start_new_session=True) as master:
         try:
-            wait_until(lambda: activity.cpu_seconds(master.pid) > 0.05, "its child has computed")
+            wait_until(lambda: activity.has_stopped_process(master.pid), "its child has stopped")
         finally:
             os.killpg(master.pid, signal.SIGKILL)
