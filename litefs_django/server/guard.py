@@ -59,7 +59,7 @@ class Guard:
         self._listeners = [listener.fileno() for listener in worker.sockets]
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
-        self.gate = Gate(threads, self.max_waiting, transfers, self._has_pending_connections)
+        self.gate = Gate(threads, self.max_waiting, transfers, self.has_pending_connections)
         self._refusals: dict[tuple[ErrorPage, str], RefusalResponse] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
@@ -138,7 +138,7 @@ class Guard:
         left = start + _MAX_HOLD - time.time()
         return time.monotonic() + left if left > OVERLOAD_TIMEOUT else 0.0
 
-    def _has_pending_connections(self) -> bool:
+    def has_pending_connections(self) -> bool:
         """Return True if connections wait in the kernel, and this worker would accept them."""
         if not self._worker.is_accepting():
             return False

@@ -15,6 +15,7 @@ from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from gunicorn.workers import gthread
 
+from litefs_django.server import listeners
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard
 from litefs_django.server.reuse import ReusableSocket, Reuse, is_offered
@@ -50,7 +51,20 @@ class Worker(gthread.ThreadWorker):
         self._reuse = Reuse(may_keep=gunicorn.version_info >= (27,))
         self.tpool = Scheduler(self.wsgi, guard, is_stopping=lambda: not self.alive)
         self.wsgi = self.tpool.application
+        listeners.allow_handshakes(self)
         super().run()
+
+    def set_accept_enabled(self, enabled: bool) -> None:
+        """Close the listeners when the node stops. gunicorn would keep them until its last response has ended."""
+        super().set_accept_enabled(enabled)
+        if self.alive or not listeners.is_last_listener(self):
+            return
+        listeners.stop_handshakes(self)
+        time.sleep(listeners.LAST_HANDSHAKES)
+        for listener in self.sockets:
+            while self._accept_one(listener):
+                pass
+            listener.close()
 
     def is_accepting(self) -> bool:
         return bool(self.alive and self.nr_conns < self.worker_connections)
@@ -77,19 +91,22 @@ class Worker(gthread.ThreadWorker):
 
         Before 24, gunicorn also passes the address. It would wait for the first bytes, and drop the request at a stop.
         """
-        listener = args[-1]
-        address = _address_of(listener)
         for _ in range(self.cfg.threads):
-            try:
-                accepted, client = listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
-                return
-            connection = ReusableSocket(fileno=accepted.detach())
-            self.nr_conns += 1
-            self.enqueue_req(gthread.TConn(self.cfg, connection, client, address))
+            has_accepted = self._accept_one(args[-1])
             # Without a crowd, leave the next connection to any worker that has time.
-            if not self._gate.is_crowded() or not self.is_accepting():
+            if not has_accepted or not self._gate.is_crowded() or not self.is_accepting():
                 return
+
+    def _accept_one(self, listener: socket.socket) -> bool:
+        """Return False if no connection is waiting."""
+        try:
+            accepted, client = listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return False
+        connection = ReusableSocket(fileno=accepted.detach())
+        self.nr_conns += 1
+        self.enqueue_req(gthread.TConn(self.cfg, connection, client, _address_of(listener)))
+        return True
 
     def handle_request(self, request: Any, connection: Any) -> Any:
         # gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For.
