@@ -76,7 +76,7 @@ def _watch_new_threads() -> None:
             _jobs.add(thread)
         start(thread)
 
-    # Python records no parent of a thread. Only sites with jobs get this patch.
+    # Python records no parent of a thread.
     threading.Thread.start = start_as_job  # type: ignore[assignment,method-assign]
 
 
@@ -87,19 +87,33 @@ def _is_new_job(thread: threading.Thread) -> bool:
 def job_of(thread: threading.Thread) -> str:
     """Return the dotted name of the site's function that the thread runs, or ""."""
     name = _name_of(thread)
-    # A pool that exists this early may also serve views.
+    # The threads of a pool wait for work forever, and may also serve views.
     return "" if name.startswith((*_SERVICES, "concurrent.")) else name
+
+
+def is_sites_function(function: object) -> bool:
+    """Return False for a function with which Django or this package serves requests."""
+    return not _module_of(_without_arguments(function)).startswith(_SERVICES)
 
 
 def _name_of(thread: threading.Thread) -> str:
     function = thread.function if isinstance(thread, threading.Timer) else getattr(thread, "_target", None)
     if function is None and type(thread).__module__ != "threading":
         function = type(thread)
-    while isinstance(function, partial):
-        function = function.func
+    function = _without_arguments(function)
     if function is None:
         return ""
-    return f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', thread.name)}"
+    return f"{_module_of(function)}{getattr(function, '__qualname__', thread.name)}"
+
+
+def _without_arguments(function: object) -> object:
+    while isinstance(function, partial):
+        function = function.func
+    return function
+
+
+def _module_of(function: object) -> str:
+    return f"{getattr(function, '__module__', '')}."
 
 
 def _add_wrapper(connection: Any, **kwargs: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Callable
 from functools import partial
@@ -12,6 +13,7 @@ from django.utils.crypto import constant_time_compare
 from django.utils.http import http_date
 
 from litefs_django import node
+from litefs_django.cluster.peers.applications import PROCESS_HEADER
 from litefs_django.conf import site_conf
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.monitoring import health_checks
@@ -62,6 +64,8 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
             response._has_been_logged = True  # type: ignore[attr-defined]
         except InvalidParameter as error:
             response = JsonResponse({"reason": str(error)}, status=400)
+    if name == "liveness":
+        response[PROCESS_HEADER] = os.getpid()
     response["Content-Length"] = len(response.content)  # each chunk would wake the proxy and the client
     # The result of add_never_cache_headers(), without its parsing.
     response["Expires"] = http_date()

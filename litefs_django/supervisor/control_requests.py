@@ -37,6 +37,7 @@ from litefs_django.supervisor.processes.directories import SharedDirectories
 from litefs_django.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django.supervisor.processes.output import Output
+from litefs_django.supervisor.processes.worker_replacement import WorkerReplacement
 from litefs_django.supervisor.run_files import RunFiles
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.supervisor.watches.backup_delays import BackupDelayWatch
@@ -44,12 +45,14 @@ from litefs_django.supervisor.watches.node_health import NodeHealth
 from litefs_django.system.errors import LiteFSError, SupervisorError
 from litefs_django.system.file_lock import is_migrating
 from litefs_django.system.threads import run_in_thread
+from litefs_django.system.waiting import wait_for
 from litefs_django.version import __version__
 
 logger = logging.getLogger(__name__)
 
 _REPORT_INTERVAL = 2.0  # seconds
 _ANSWER_TIMEOUT = 1.0
+_POLL_INTERVAL = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +62,7 @@ class ControlRequests:
     config: SupervisorConfig
     litefs: LiteFSProcess
     app: ApplicationProcess
+    workers: WorkerReplacement
     switchovers: SwitchoverCoordinator
     output: Output
     primary_history: PrimaryHistory
@@ -188,7 +192,12 @@ class ControlRequests:
             report(f"{name} did not confirm that it will keep the role. Try again.")
 
     def _check(self, request: Mapping[str, Any], report: ProgressCallback) -> bool:
-        """Check the databases now. Return True if one is damaged, or if the check fails."""
+        """Prepare for the primary role. Return True if a database is damaged, or if its check fails."""
+        # As the primary, this node would have to replace them all at once, and its visitors would wait.
+        while not wait_for(lambda: not self.workers.is_pending, _REPORT_INTERVAL, _POLL_INTERVAL):
+            if self.litefs.mount_report.is_primary or not self.litefs.mount_report.has_primary:
+                break
+            report(f"waiting for {self.config.name} to replace its workers")
         checking = run_in_thread(self.health.check_databases)
         while True:
             wait([checking], _REPORT_INTERVAL)

@@ -38,6 +38,7 @@ from litefs_django.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django.supervisor.processes.output import Output
 from litefs_django.supervisor.processes.secret_keys import SecretKeys
+from litefs_django.supervisor.processes.worker_replacement import WorkerReplacement
 from litefs_django.supervisor.run_files import RunFiles
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.supervisor.watch import restart_dead_watches
@@ -97,6 +98,7 @@ class Supervisor:
         self._backup = RestartedProcess("backup", config.backup, children) if config.backup else None
         self._directories = SharedDirectories(config, children)
         self._app = ApplicationProcess(config, children, self._litefs)
+        self._workers = WorkerReplacement(config, self._litefs, self._app)
         self._secret_keys = SecretKeys(config, self._litefs)
         ReadinessWatch(config, self._lease, self._app).start_if_needed()
         host_names.resolve_in_advance(endpoint(url)[0] or "" for url in config.urls.values())
@@ -133,6 +135,7 @@ class Supervisor:
             config=self._config,
             litefs=self._litefs,
             app=self._app,
+            workers=self._workers,
             switchovers=self._switchovers,
             output=self._output,
             primary_history=self._primary_history,
@@ -211,7 +214,7 @@ class Supervisor:
             self._stage = _Stage.SERVING
             code = yield from self._app.run_application()
         except _StopRequested:
-            yield from self._let_tasks_finish()
+            yield from self._let_work_finish()
         except LiteFSError as error:
             logger.error(str(error))
             code = 1
@@ -222,14 +225,14 @@ class Supervisor:
         yield from self._stop(f"litefs_run failed with exit code {code}" if code else "")
         return self._app.exit_code if code is None else code
 
-    def _let_tasks_finish(self) -> Generator[str, None, None]:
+    def _let_work_finish(self) -> Generator[str, None, None]:
         """Delay a requested stop. A second signal or an error ends the delay."""
         try:
-            yield from self._clean_stop.let_tasks_finish()
+            yield from self._clean_stop.let_work_finish()
         except _StopRequested:
             pass
         except Exception:
-            logger.exception("cannot wait for the running tasks")
+            logger.exception("cannot wait for the running views and tasks")
 
     def _stop(self, defect: str) -> Generator[str, None, None]:
         """Stop the node within STOP_TIMEOUT. DESIGN.md explains the steps."""
@@ -312,7 +315,7 @@ class Supervisor:
         self._primary_history.update(self._litefs.mount_report, self._litefs.handoff_at)
         self._primary_commands.update(may_run=self._stage is _Stage.SERVING)
         self._node_file.set_has_primary(self._node_file.has_holder)
-        self._app.replace_workers_of_former_primary(is_stopping=self._switchovers.is_stopping)
+        self._workers.update(is_stopping=self._switchovers.is_stopping)
         self._app.repeat_skipped_writes(is_stopping=self._switchovers.is_stopping)
         return interruption
 

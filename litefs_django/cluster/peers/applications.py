@@ -20,6 +20,8 @@ from litefs_django.system.mutual_tls import Identity, load_certificate
 
 # The header with which a server that only reads declines a request. Nothing was written.
 MUST_WAIT = "Litefs-Django-Must-Wait"
+# The header of /litefs/liveness with the id of the process that has answered.
+PROCESS_HEADER = "Litefs-Django-Process"
 
 # TCP_RTO_MAX_MS (Linux 6.15). TCP doubles the pause before each new attempt to send data. Without this limit, what is
 # sent during a network failure can arrive as long after its end as the failure lasted.

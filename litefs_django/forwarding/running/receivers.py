@@ -5,6 +5,7 @@ Django sends both signals outside of all middleware, so also for health checks, 
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -43,13 +44,17 @@ def _replace_receivers(signal: Signal, replacement: Receiver) -> None:
     def live_receivers(sender: object) -> tuple[list[Receiver], list[Receiver]]:
         # Monitoring tools patch the class.
         plain, asynchronous = type(signal)._live_receivers(signal, sender)
-        own = [receiver for receiver in plain if str(getattr(receiver, "__module__", "")).startswith(_OWN)]
+        own = [receiver for receiver in plain if _is_own(receiver)]
         others = [receiver for receiver in (*plain, *asynchronous) if receiver not in own]
         if not others or current_request.get() is not None:  # for a test client in a view, they are part of the view
             return plain, asynchronous
         return [*own, partial(replacement, others)], []
 
     signal._live_receivers = live_receivers  # type: ignore[method-assign]
+
+
+def _is_own(receiver: Receiver | None) -> bool:
+    return str(getattr(receiver, "__module__", "")).startswith(_OWN)
 
 
 def _call(receiver: Receiver, arguments: dict[str, Any]) -> None:
@@ -83,6 +88,12 @@ def run_postponed(request: HttpRequest, *, skips_writes: bool) -> None:
                 _call(receiver, arguments)
         else:
             _call(receiver, arguments)
+
+
+def has_finish_receivers() -> bool:
+    """Return True if the site has a receiver of request_finished."""
+    references = (entry[1] for entry in request_finished.receivers)
+    return not all(_is_own(each() if isinstance(each, weakref.ref) else each) for each in references)
 
 
 def prepare_finish(response: HttpResponseBase, *, has_run_here: bool) -> None:

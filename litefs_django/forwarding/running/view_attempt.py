@@ -20,7 +20,7 @@ from litefs_django.forwarding import error_pages, function_calls, log
 from litefs_django.forwarding.blocking_steps import RunSync, RunView, Steps
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import describe, logger
-from litefs_django.forwarding.running import receivers
+from litefs_django.forwarding.running import left_running, receivers
 from litefs_django.forwarding.running.other_middleware import is_forward_request
 from litefs_django.forwarding.wire.transport import close_resources
 
@@ -32,6 +32,8 @@ def run_view(state: RequestState) -> Steps[HttpResponseBase | None]:
         try:
             if state.stopped_by is None:
                 _check_failures(response, state)
+                if not state.only_reads:
+                    left_running.count_response(response)
         except BaseException as error:
             close_resources(response)
             if isinstance(error, Abort):

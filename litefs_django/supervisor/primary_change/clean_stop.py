@@ -15,6 +15,7 @@ from litefs_django.ipc.unfinished_tasks import Drain
 from litefs_django.litefs.positions import Positions
 from litefs_django.supervisor.commit_locks import CommitLocks
 from litefs_django.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django.supervisor.primary_change.view_wait import ViewWait
 from litefs_django.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system import systemd
@@ -37,7 +38,7 @@ _SPARE_TIME = 10.0  # seconds that systemd waits beyond STOP_TIMEOUT, as for the
 _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
 
 
-@dataclass(frozen=True)
+@dataclass
 class CleanStop:
     """The steps of a stop, as generators that yield the status. `wake` is called when a step's thread is done."""
 
@@ -48,19 +49,33 @@ class CleanStop:
     wake: Callable[[], None]
     # Never closed: once the node stops, no task may start.
     _drains: ExitStack = field(default_factory=ExitStack, init=False)
+    # `let_work_finish` may begin it, and `step_down` ends it.
+    _views: ViewWait | None = field(default=None, init=False)
 
-    def let_tasks_finish(self) -> Generator[str, None, None]:
-        """Serve as usual until the running tasks and cron jobs have ended. STOP_TIMEOUT begins after this step.
+    def let_work_finish(self) -> Generator[str, None, None]:
+        """Serve until the slow views, the tasks and the cron jobs have ended. STOP_TIMEOUT begins after this step.
 
         Only systemd can be asked for more time. Docker or Kubernetes would kill the node, and cause a failover.
         """
+        has_time = bool(systemd.take_address())
+        # Without a handover, the server's own stop waits for the views.
+        if has_time and self._may_hand_over():
+            self._views = ViewWait(self.config.run_path)
+            yield from self._let_finish(self._views.find_earlier, self._views)
         drain = self._drains.enter_context(closing(Drain(self.config.run_path)))
-        if not systemd.take_address():
-            return
-        while (running := drain.find_running()) and not drain.is_late and self.switchovers.is_fit_to_wait():
+        if has_time:
+            yield from self._let_finish(drain.find_running, drain)
+        if self._views is not None:
+            yield from self._let_finish(self._views.find_slow, self._views)
+
+    def _let_finish(self, find_running: Callable[[], str], wait: Drain | ViewWait) -> Generator[str, None, None]:
+        while (running := find_running()) and not wait.is_late and self.switchovers.is_fit_to_wait():
             with suppress(OSError):  # systemd is busy; the next pass sends it again
                 systemd.notify(f"EXTEND_TIMEOUT_USEC={(self.config.stop_timeout + _SPARE_TIME) * 1e6:.0f}")
             yield f"waiting for {running} to end"
+
+    def _may_hand_over(self) -> bool:
+        return self.config.is_elected and bool(self.config.others) and self.litefs.mount_report.is_primary
 
     def let_jobs_finish(self, deadline: float) -> Generator[str, None, None]:
         """Give cron jobs the time that the `--on-primary` commands have to stop."""
@@ -71,12 +86,19 @@ class CleanStop:
 
     def step_down(self, timeout: float, defect: str) -> Generator[str, None, None]:
         """Make another node the primary while the application still serves."""
-        if self.config.is_elected and self.config.others and self.litefs.mount_report.is_primary:
-            step_down = partial(self.switchovers.step_down, timeout - _LEAVE_TIME, defect)
-            yield from self._run_in_background(step_down, timeout, "handing the lease to another node")
-            last_request = time.monotonic() + _LAST_REQUESTS
-            while time.monotonic() < last_request:
-                yield "finishing forwarded requests"
+        if not self._may_hand_over():
+            if self._views is not None:
+                self._views.close()
+            return
+        step_down = partial(self._step_down, timeout - _LEAVE_TIME, defect)
+        yield from self._run_in_background(step_down, timeout, "handing the lease to another node")
+        last_request = time.monotonic() + _LAST_REQUESTS
+        while time.monotonic() < last_request:
+            yield "finishing forwarded requests"
+
+    def _step_down(self, timeout: float, defect: str) -> None:
+        with closing(self._views or ViewWait(self.config.run_path)) as views:
+            self.switchovers.step_down(timeout, defect, views)
 
     def stop_litefs(self, deadline: float) -> Generator[str, None, None]:
         """Stop LiteFS without losing a commit. A large transaction may need all the time until `deadline`."""

@@ -6,18 +6,20 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 
 from litefs_django.cluster.peers.control import CATCH_UP_TIMEOUT, ask_node, ask_primary
 from litefs_django.cluster.raft.rules.layout import Layout, is_clearly_less
-from litefs_django.ipc import unfinished_tasks
+from litefs_django.ipc.unfinished_tasks import Drain, are_jobs_held_back
 from litefs_django.supervisor.commit_locks import CommitLocks
 from litefs_django.supervisor.other_primary import is_primary
 from litefs_django.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 from litefs_django.supervisor.primary_change.decision import Defect, rank, why_not_promote
 from litefs_django.supervisor.primary_change.survey import Survey
 from litefs_django.supervisor.primary_change.switchover import REQUEST_TRIPS, Switchover, SwitchoverTimeouts
+from litefs_django.supervisor.primary_change.view_wait import ViewWait
 from litefs_django.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django.system.errors import LiteFSApiError, SupervisorError
 from litefs_django.system.threads import call_for_each, run_in_thread
@@ -32,7 +34,7 @@ _REQUEST_TIMEOUT = 4.0
 _FOLLOW_TIMEOUT = 3.0
 _RETRY_INTERVAL = 0.25
 _TASK_INTERVAL = 0.05
-_REPORT_INTERVAL = 10.0  # while a task runs; less than PROMOTE_TIMEOUT
+_REPORT_INTERVAL = 10.0  # while work runs; less than PROMOTE_TIMEOUT
 _KILL_TIMEOUT = 2.0  # until killed commands have ended
 _SHORTEST_SURVEY = 0.25
 _WRITES_WITH_DEFECT = 2.0  # for running writes, on a primary that cannot save them as it should
@@ -126,48 +128,68 @@ class SwitchoverCoordinator:
         Unlike `step_down`, this always releases the commit locks, because the node goes on serving. A stalled LiteFS
         could hand over after that, and lose a commit (Switchover.run). So an undecided LiteFS is killed first.
         """
-        if not self._switchover_lock.acquire(blocking=False):
-            raise SupervisorError("Another switchover is in progress.")
         timeouts = SwitchoverTimeouts(catch_up=catch_up).at_distance(self._distance(name))
         if defect:
             # The views of a server that hangs will not finish.
             writes = 0.0 if defect & Defect.SERVER_FAILS else _WRITES_WITH_DEFECT
             timeouts = replace(timeouts, writes=writes, pages=0.0)
-        switchover = Switchover(
-            self._config, name, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._litefs.lease
-        )
-        switchover.may_interrupt = bool(defect)
-        drain = unfinished_tasks.Drain(self._config.run_path)
-        try:
-            if self._config.on_primary:
-                switchover.wait_until_ready()
+        with ExitStack() as stack:
+            if not self._switchover_lock.acquire(blocking=False):
+                raise SupervisorError("Another switchover is in progress.")
+            stack.callback(self._switchover_lock.release)
+            stack.callback(self._commands.resume)
+            views = stack.enter_context(closing(ViewWait(self._config.run_path)))
+            switchover = self._prepare(name, timeouts, report, lambda: self.is_stopping, views)
+            switchover.may_interrupt = bool(defect)
             if not defect:
-                self._let_tasks_finish(drain, report)
+                # Nothing should wait for a change that cannot happen.
+                switchover.wait_until_ready()
+                # Before the tasks are held back, because a view may wait for one.
+                self._let_finish(views.find_earlier, views, report)
+            drain = stack.enter_context(closing(Drain(self._config.run_path)))
+            if not defect:
+                self._let_finish(drain.find_running, drain, report)
+                self._let_finish(views.find_slow, views, report)
             drain.hold_back_jobs()
-            if self._config.on_primary:
-                self._stop_commands(switchover)
+            self._stop_commands(switchover)
+            self._run_and_go_on(switchover)
+        return f"{name} is the primary now."
+
+    def _prepare(
+        self,
+        name: str,
+        timeouts: SwitchoverTimeouts,
+        report: Callable[[str], None],
+        is_canceled: Callable[[], bool],
+        views: ViewWait,
+    ) -> Switchover:
+        lease = self._litefs.lease
+        return Switchover(self._config, name, self._commit_locks, timeouts, report, is_canceled, lease, views)
+
+    def _run_and_go_on(self, switchover: Switchover) -> None:
+        """Run the switchover, and let commits continue whatever its result."""
+        try:
             switchover.run()
         finally:
             if switchover.is_undecided:
                 logger.error("LiteFS has not handed over its lease, killing it")
                 self._litefs.kill()
             self._commit_locks.release()
-            drain.close()
-            self._commands.resume()
-            self._switchover_lock.release()
-        return f"{name} is the primary now."
 
-    def _let_tasks_finish(self, drain: unfinished_tasks.Drain, report: Callable[[str], None]) -> None:
-        """Wait for running tasks and cron jobs, while the site serves as usual. Raise SupervisorError to give up."""
+    def _let_finish(
+        self, find_running: Callable[[], str], wait: Drain | ViewWait, report: Callable[[str], None]
+    ) -> None:
+        """Wait for running work, while the site serves. Raise SupervisorError to give up."""
         unchanged = f"{self._config.name} is still the primary."
+        began = time.monotonic()
         # An idle worker counts as running for a moment, each time it looks for a task.
-        next_report = time.monotonic() + _RETRY_INTERVAL
-        while (running := drain.find_running()) and self.is_fit_to_wait():
+        next_report = began + _RETRY_INTERVAL
+        while (running := find_running()) and self.is_fit_to_wait():
             if self.is_stopping:
                 raise SupervisorError(f"Switchover canceled, this node is stopping. {unchanged}")
-            if drain.is_late:
-                timeout = unfinished_tasks.TIMEOUT
-                raise SupervisorError(f"Timed out after {timeout:g} s waiting for {running} to end. {unchanged}")
+            if wait.is_late:
+                seconds = time.monotonic() - began
+                raise SupervisorError(f"Timed out after {seconds:.0f} s waiting for {running} to end. {unchanged}")
             if time.monotonic() >= next_report:
                 next_report = time.monotonic() + _REPORT_INTERVAL
                 report(f"waiting for {running} to end")
@@ -175,7 +197,7 @@ class SwitchoverCoordinator:
 
     def starts_jobs(self) -> bool:
         """Return True if this node is the primary, and no planned change holds cron jobs back."""
-        if self.is_stopping or unfinished_tasks.are_jobs_held_back(self._config.run_path):
+        if self.is_stopping or are_jobs_held_back(self._config.run_path):
             return False
         # Ask LiteFS last: a switchover may have just ended.
         return self._find_primary() == self._config.name
@@ -189,6 +211,9 @@ class SwitchoverCoordinator:
 
     def _stop_commands(self, switchover: Switchover) -> None:
         """Stop the --on-primary commands while they can still write. Raise SupervisorError if that fails."""
+        if not self._config.on_primary:
+            return
+        switchover.wait_until_ready()
         self._commands.pause()
         switchover.report("waiting for the --on-primary commands to end")
         switchover.wait_while(
@@ -197,7 +222,7 @@ class SwitchoverCoordinator:
             "the --on-primary commands to end",
         )
 
-    def step_down(self, timeout: float, defect: str) -> None:
+    def step_down(self, timeout: float, defect: str, views: ViewWait) -> None:
         """Make the best replica the primary before this node stops; as planned if `defect` is "".
 
         Try again if that fails, for instance because a node answers slowly. Raise SupervisorError after `timeout`
@@ -208,12 +233,12 @@ class SwitchoverCoordinator:
         if not self._switchover_lock.acquire(timeout=timeout):
             raise SupervisorError("Timed out waiting for another switchover.")
         try:
-            while not self._try_to_step_down(deadline):
+            while not self._try_to_step_down(deadline, views):
                 time.sleep(_RETRY_INTERVAL)
         finally:
             self._switchover_lock.release()
 
-    def _try_to_step_down(self, deadline: float) -> bool:
+    def _try_to_step_down(self, deadline: float, views: ViewWait) -> bool:
         """Try one switchover. Return False if another attempt may succeed."""
 
         def is_late() -> bool:
@@ -226,22 +251,15 @@ class SwitchoverCoordinator:
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, writes=max(0.0, left - _HANDOVER_TIME), arrive=left)
-        switchover = Switchover(
-            self._config,
-            name,
-            self._commit_locks,
-            timeouts,
-            logger.info,
-            is_late,
-            self._litefs.lease,
-            may_interrupt=True,
-        )
+        switchover = self._prepare(name, timeouts, logger.info, is_late, views)
+        switchover.may_interrupt = True
         try:
             switchover.run()
         except SupervisorError as error:
             if switchover.is_undecided or is_late():
                 raise
             logger.warning(str(error))
+            views.let_requests_through()
             return False
         finally:
             # While LiteFS may still hand over, it could lose a commit.

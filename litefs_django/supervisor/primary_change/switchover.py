@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TypeVar
@@ -22,6 +22,7 @@ from litefs_django.ipc.unfinished_requests import Gate, Kind
 from litefs_django.litefs.api import LiteFSClient, NodeInfo
 from litefs_django.litefs.positions import Position
 from litefs_django.supervisor.commit_locks import CommitLocks
+from litefs_django.supervisor.primary_change.view_wait import ViewWait
 from litefs_django.supervisor.processes.lease_process import LeaseProcess
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.errors import LiteFSApiError, SupervisorError
@@ -32,6 +33,7 @@ T = TypeVar("T")
 REQUEST_TRIPS = 3  # round trips of a request to another node: TCP, TLS and HTTP
 
 _POLL_INTERVAL = 0.002
+_VIEW_INTERVAL = 0.01
 _ACKNOWLEDGEMENT_TIMEOUT = 0.5
 _REPORT_INTERVAL = 1.0
 _SHORTEST_WAIT_FOR_PAGES = 1.0  # seconds, if the writes have used up the time
@@ -47,7 +49,7 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     # How long running writes may take to end. New writes wait, and give up after FORWARDING_TIMEOUT.
     writes: float = 15.0
-    # How much of `writes` running pages may take to end. New requests wait during this time.
+    # How much of `writes` each step may spend on other work, such as pages and threads.
     pages: float = 10.0
     commit_locks: float = 1.0
     requests: float = 2.0
@@ -76,7 +78,7 @@ class Switchover:
 
     `report` receives progress messages. `is_canceled` is checked until LiteFS hands over.
     With `may_interrupt`, it goes on if writes are still running after their timeout. Otherwise, it gives up then.
-    The caller must release the commit locks; while `is_undecided`, LiteFS may still hand over.
+    The caller must close `views` and release the commit locks; while `is_undecided`, LiteFS may still hand over.
     """
 
     config: SupervisorConfig
@@ -86,8 +88,10 @@ class Switchover:
     report: Callable[[str], None]
     is_canceled: Callable[[], bool]
     lease: LeaseProcess
+    views: ViewWait
     may_interrupt: bool = False
     is_undecided: bool = field(default=False, init=False)
+    _was_ready: bool = field(default=False, init=False)
 
     @cached_property
     def _readers_file(self) -> ReadersFile:
@@ -99,8 +103,11 @@ class Switchover:
 
     def wait_until_ready(self) -> None:
         """Return when the target can become the primary. Change nothing. Raise SupervisorError if it cannot."""
+        if not self._was_ready:
+            self.report(f"waiting for {self.target} to catch up")
         self._wait_until_connected()
         self._wait_until_nearly_caught_up()
+        self._was_ready = True
 
     def run(self) -> None:
         """Return when the target is the primary. Raise SupervisorError with the reason and the resulting state.
@@ -116,30 +123,26 @@ class Switchover:
         """
         self.wait_until_ready()
         node_id = self._info(self.target).node_id
-        with closing(Gate(self.config.run_path)) as gate:
-            self._let_views_finish(gate)
-            self._change_role(node_id, gate)
+        self._let_views_finish()
+        self._change_role(node_id, self.views.gate)
 
-    def _let_views_finish(self, gate: Gate) -> None:
-        """Hold new views back, and wait for the running ones: first the writes, which need the role to finish."""
+    def _let_views_finish(self) -> None:
+        """Hold new views back, and wait for the running ones, and for what they have left running."""
+        views = self.views
         deadline = time.monotonic() + self.timeouts.writes
-        gate.hold_back(Kind.WRITE)
-        self._wait_for_writes(gate, self.timeouts.writes)
-        gate.hold_back(Kind.PAGE)
-        if self.timeouts.pages:
-            self._wait_for_pages(gate, deadline)
-        # A page becomes a write when it calls a function with @never_repeat.
-        self._wait_for_writes(gate, _seconds_until(deadline))
+        self._give_time(views.find_slow, _seconds_until(deadline) - _SHORTEST_WAIT_FOR_PAGES)
+        self._give_time(views.find_sockets, _seconds_until(deadline))
+        self._give_time(views.find_last, max(_seconds_until(deadline), _SHORTEST_WAIT_FOR_PAGES))
+        # A page can finish its read on a former primary, unless the next primary's writes wait for that node.
+        if self.timeouts.pages and self._has_long_read(views.gate) and self._would_be_only_standby():
+            goal = "pages with a long read to end"
+            self._wait_for_views(lambda: self._has_long_read(views.gate), _seconds_until(deadline), goal)
+        self._wait_for_writes(views.gate, _seconds_until(deadline))
         self._check_canceled()
 
-    def _wait_for_pages(self, gate: Gate, deadline: float) -> None:
-        """Wait, because a page may write at its end. Go on after the timeout, because a long poll would never end."""
-        timeout = min(self.timeouts.pages, max(_seconds_until(deadline), _SHORTEST_WAIT_FOR_PAGES))
-        wait_for(lambda: not gate.has_running(Kind.PAGE) or self.is_canceled(), timeout, _POLL_INTERVAL)
-        # A page can finish its read on a former primary, unless the next primary's writes wait for that node.
-        if self._has_long_read(gate) and self._would_be_only_standby():
-            goal = "pages with a long read to end"
-            self._wait_for_views(lambda: self._has_long_read(gate), _seconds_until(deadline), goal)
+    def _give_time(self, find_running: Callable[[], str], timeout: float) -> None:
+        """Wait for work that may write at its end. Go on after the timeout, because it may also never end."""
+        wait_for(lambda: not find_running() or self.is_canceled(), min(timeout, self.timeouts.pages), _VIEW_INTERVAL)
 
     def _would_be_only_standby(self) -> bool:
         """Return True unless a third node with data follows this one, and could be the target's standby."""
@@ -191,7 +194,6 @@ class Switchover:
             time.sleep(_POLL_INTERVAL)
 
     def _wait_until_connected(self) -> None:
-        self.report(f"waiting for {self.target} to catch up")
         own = self._info(self.config.name)
         if not own.is_primary:
             raise SupervisorError(f"{self.config.name} is no longer the primary.")

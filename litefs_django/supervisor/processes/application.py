@@ -8,7 +8,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, Generator
-from pathlib import Path
 
 from litefs_django.ipc import skipped_writes, supervised
 from litefs_django.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
@@ -21,10 +20,6 @@ logger = logging.getLogger(__name__)
 
 _APPLICATION = "app"
 _FIRST_SYSTEMD_SOCKET = 3
-# Programs that always replace their workers after SIGHUP, so it may also reach them through a wrapper.
-_RELOADING_SERVERS = {b"gunicorn", b"litefs_django.deploy.on_machine.server"}
-# These do so only if they have worker processes. Otherwise they have no handler, and the signal ends them.
-_SERVERS_WITH_WORKERS = {b"granian", b"hypercorn", b"uvicorn"}
 
 
 class ApplicationProcess:
@@ -36,7 +31,6 @@ class ApplicationProcess:
         self._litefs = litefs
         self._sockets = _sockets_from_systemd()
         self._is_reload_requested = False
-        self._has_served_as_primary = False
         self._loader: ChildProcess | None = None
         self.signalled_at = -math.inf  # after a signal, the server may load the project again
         self.child: ChildProcess | None = None
@@ -77,24 +71,6 @@ class ApplicationProcess:
             return False
         self._is_reload_requested = False
         return True
-
-    def replace_workers_of_former_primary(self, *, is_stopping: bool) -> None:
-        """Replace the server's workers once another node is the primary. Call this regularly.
-
-        Their memory misses all that changes there, and would be out of date if this node became the primary again. This
-        is no reload of the release, so it excuses no silence of the server, and restarts no command.
-        """
-        server = self.application
-        report = self._litefs.mount_report
-        if server is None or is_stopping:
-            return
-        if report.is_primary:
-            self._has_served_as_primary = True
-        elif self._has_served_as_primary and report.primary not in (None, self._config.name):
-            self._has_served_as_primary = False
-            if _reloads_on_hangup(server.pid):
-                logger.info("replacing the server's workers, which have served as the primary")
-                server.send_signal(signal.SIGHUP)
 
     def repeat_skipped_writes(self, *, is_stopping: bool) -> None:
         """On the primary, load the site once more if it has skipped writes while it loaded. Call this regularly.
@@ -186,31 +162,6 @@ class ApplicationProcess:
                 if not child.is_gone:
                     child.stop()
                 yield f"restarting {label} once LiteFS is up"
-
-
-def _reloads_on_hangup(pid: int) -> bool:
-    """Return True if the process is such a server now. A script may have replaced itself with one."""
-    process = Path(f"/proc/{pid}")
-    try:
-        words = (process / "cmdline").read_bytes().split(b"\0")
-        status = (process / "status").read_text()
-    except OSError:  # it has just ended
-        return False
-    # This is "exe" if the link cannot be read, as for a process of another user.
-    executable = os.path.basename(os.path.realpath(process / "exe"))
-    mask = int(status.partition("SigCgt:")[2].split()[0], 16)
-    caught = {number for number in (signal.SIGHUP, signal.SIGQUIT) if mask >> (number - 1) & 1}
-    # While the server starts, it has no handler yet.
-    if signal.SIGHUP not in caught:
-        return False
-    if executable.startswith("uwsgi"):
-        # Without a master process, uWSGI exits in its handler. Only a master catches SIGQUIT.
-        return signal.SIGQUIT in caught
-    # A server may have set its title, as in "gunicorn: master [...]".
-    programs = {os.path.basename(word.partition(b":")[0]) for word in words}
-    # A wrapper, such as `uv run`, has a handler in any case.
-    has_workers = executable.startswith("python") and programs & _SERVERS_WITH_WORKERS
-    return bool(has_workers or programs & _RELOADING_SERVERS)
 
 
 def _sockets_from_systemd() -> range:

@@ -32,6 +32,8 @@ PYTHON = [sys.executable, "-Xutf8", "-c"]
 START = "from tests.support import stdlib_watch; stdlib_watch.start()\n"
 RUN_MODULE = "import runpy, sys; del sys.argv[:2]; runpy.run_module(sys.argv[0], run_name='__main__')"
 
+FOR_THREADS_OF_VIEWS = {"threading.Thread.start", "concurrent.futures.thread.ThreadPoolExecutor.submit"}
+
 VIEWS = "tests.support.project.watched_views"
 BACKENDS = {"default": SHARED_STORAGE, "database": "litefs_django.files.storage.DatabaseStorage"}
 SESSIONS = "django.contrib.sessions.middleware.SessionMiddleware"
@@ -119,7 +121,7 @@ def test_a_server_changes_only_what_plain_django_does(
         nodes.wait_for(lambda: primary.answers() and replica.answers() and plain.answers(), "the servers answer")
 
         visit(plain, nodes, alias)
-        expected = plain.changes() | OF_TYPING_EXTENSIONS
+        expected = plain.changes() | OF_TYPING_EXTENSIONS | FOR_THREADS_OF_VIEWS
         assert not [name for name in expected if "hook" in name]
         for server in (replica, primary):
             upload_url = visit(server, nodes, alias)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
+from litefs_django.ipc.unfinished_requests import RunningRequest, number_view
 from tests.cluster.forwarding.shop import SERVERS, Customers
 from tests.cluster.forwarding.steps import Requests
 from tests.support.cluster import Cluster
@@ -83,36 +83,32 @@ def test_a_function_runs_on_the_primary(shop: Cluster, requests: Requests) -> No
     assert (requests.charges("call"), shop.primary.tags()) == (1, ["call"])
 
 
-def test_a_promotion_lets_a_slow_form_finish(shop: Cluster, requests: Requests) -> None:
-    """Pages go on meanwhile, and new forms wait for the next primary."""
+@pytest.mark.parametrize("target", ["POST /steps/", "GET /steps/"])
+def test_a_promotion_lets_slow_views_save(shop: Cluster, requests: Requests, tmp_path: Path, target: str) -> None:
+    """The site serves as usual while the first one runs. Then only the slow view waits for the next primary."""
     old, (new, other) = shop.primary, shop.replicas
-    slow = requests.send(other, "slow", "charge,wait,write")
-    old.wait_for_line("holds slow")
+    first = requests.send(other, "first", "charge,wait,write", target)
+    old.wait_for_line("holds first")
     promotion = requests.threads.submit(shop.promote, new)
-    with closing(RunningRequest(old.run_path)) as probe:
-        old.wait_for(lambda: probe.is_held_back(Kind.WRITE), "the promotion holds writes back")
-    later = [requests.send(node, f"later-{node.name}", "charge,write") for node in shop.nodes]
-    assert ran_on(other.fetch("GET", "/authors/")) == old.name
-    requests.gate.touch()
+    second_requests = Requests(requests.threads, tmp_path / "second-gate", requests.service)
+    view = number_view(target.replace(" /", " "))
+    with closing(RunningRequest(old.run_path, view)) as probe:
+        try:
+            old.wait_for(probe.is_change_planned, "the promotion has begun")
+            second = second_requests.send(other, "second", "charge,wait,write", target)
+            old.wait_for_line("holds second")
+            assert not wait([promotion], timeout=1.2).done
+            requests.gate.touch()
+            old.wait_for(probe.is_view_held_back, "the promotion holds the view back")
+            later = [requests.send(node, f"later-{node.name}", "charge,write", target) for node in shop.nodes]
+            assert [ran_on(add_author(node, node.name)) for node in shop.nodes] == [old.name] * 3
+        finally:
+            second_requests.gate.touch()
     promotion.result()
-    assert ran_on(slow.result()) == old.name
+    assert ran_on(first.result()) == ran_on(second.result()) == old.name
     assert [ran_on(reply.result()) for reply in later] == [new.name] * 3
-    names = [*(f"later-{node.name}" for node in shop.nodes), "slow"]
+    names = ["first", *(f"later-{node.name}" for node in shop.nodes), "second"]
     assert sorted(requests.service.calls) == sorted(new.tags()) == names
-
-
-def test_a_promotion_lets_a_slow_page_save(shop: Cluster, requests: Requests) -> None:
-    """A payment's return page calls the provider for longer than a second."""
-    old, (new, other) = shop.primary, shop.replicas
-    slow = requests.send(other, "page", "charge,wait,write", "GET /steps/")
-    old.wait_for_line("holds page")
-    promotion = requests.threads.submit(shop.promote, new)
-    with closing(RunningRequest(old.run_path)) as probe:
-        old.wait_for(lambda: probe.is_held_back(Kind.PAGE), "the promotion holds pages back")
-    assert not wait([promotion], timeout=2).done
-    requests.gate.touch()
-    promotion.result()
-    assert (ran_on(slow.result()), requests.service.calls, new.tags()) == (old.name, ["page"], ["page"])
 
 
 def wait_for_one_worker(node: Node) -> None:

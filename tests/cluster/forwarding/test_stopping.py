@@ -52,7 +52,7 @@ def test_promote_between_two_commits_of_a_request(site: Cluster) -> None:
     primary = site.primary
     with ThreadPoolExecutor() as threads, held(primary, "GET", "/twice/") as reply:
         promotion = threads.submit(site.replica.run_command, "litefs_promote")
-        primary.wait_for_line("waiting for requests that have saved a part of their changes")
+        primary.wait_for_line("waiting for pages to end")
     assert reply.result().status == 200
     assert promotion.result().returncode == 0
     assert authors(primary) == ["held", "held again"]

@@ -15,7 +15,7 @@ from wsproto import ConnectionType, WSConnection, events
 from litefs_django.forwarding.wire.envelope import seal
 from litefs_django.forwarding.wire.signing import HOP, Hop, SignedParts, Signer, expiry
 from tests.support.cluster import Cluster
-from tests.support.endpoint import Headers
+from tests.support.endpoint import Endpoint, Headers
 from tests.support.machine import SECRET
 from tests.support.node import Node
 
@@ -25,8 +25,8 @@ HOST = "www.example.com"
 
 
 class Client:
-    def __init__(self, node: Node) -> None:
-        self._connection = node.connect(timeout=30)
+    def __init__(self, node: Endpoint, timeout: float = 30) -> None:
+        self._connection = node.connect(timeout=timeout)
         self._protocol = WSConnection(ConnectionType.CLIENT)
         self._events = deque[events.Event]()
 

@@ -11,7 +11,7 @@ import pytest
 
 from litefs_django.ipc import unfinished_requests, unfinished_tasks
 from litefs_django.ipc.unfinished_requests import Kind
-from litefs_django.supervisor.primary_change import coordinator
+from litefs_django.supervisor.primary_change import coordinator, view_wait
 from litefs_django.supervisor.primary_change.decision import Defect
 from litefs_django.system.errors import SupervisorError
 
@@ -39,12 +39,16 @@ def test_without_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("is_undecided", [False, True])
-def test_commits_continue_only_if_litefs_cannot_hand_over(monkeypatch: pytest.MonkeyPatch, is_undecided: bool) -> None:
+def test_commits_continue_only_if_litefs_cannot_hand_over(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_undecided: bool
+) -> None:
     switchover = Mock(is_undecided=is_undecided)
     switchover.run.side_effect = SupervisorError("It failed.")
     monkeypatch.setattr(coordinator, "Switchover", Mock(return_value=switchover))
     node = Mock()
     node.config.on_primary = ()
+    node.config.run_path = tmp_path
+    unfinished_requests.create_file(tmp_path)
     node.litefs.lease_status.return_value = None
     with pytest.raises(SupervisorError, match="It failed"):
         coordinator.SwitchoverCoordinator(node, node.commit_locks, Mock()).switch_over("web2", print)
@@ -56,21 +60,23 @@ def test_commits_continue_only_if_litefs_cannot_hand_over(monkeypatch: pytest.Mo
     ("defect", "writes", "pages"), [(None, 15, 10), (Defect.DISK_FULL, 2, 0), (Defect.SERVER_FAILS, 0, 0)]
 )
 def test_only_a_defect_interrupts_writes(
-    monkeypatch: pytest.MonkeyPatch, defect: Defect | None, writes: float, pages: float
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, defect: Defect | None, writes: float, pages: float
 ) -> None:
     create = Mock(return_value=Mock(is_undecided=False))
     monkeypatch.setattr(coordinator, "Switchover", create)
     node = Mock()
     node.config.on_primary = ()
+    node.config.run_path = tmp_path
+    unfinished_requests.create_file(tmp_path)
     node.litefs.lease_status.return_value = None
     coordinator.SwitchoverCoordinator(node, node.commit_locks, Mock()).switch_over("web2", print, defect=defect)
     timeouts = create.call_args.args[3]
     assert (timeouts.writes, timeouts.pages, create.return_value.may_interrupt) == (writes, pages, bool(defect))
 
 
-@pytest.mark.parametrize("kind", [Kind.TASK, Kind.JOB])
+@pytest.mark.parametrize("kind", [Kind.TASK, Kind.JOB, Kind.WRITE])
 @pytest.mark.parametrize("event", ["end", "timeout", "defect", "stop"])
-def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: Kind, event: str) -> None:
+def test_a_switchover_waits_for_work(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: Kind, event: str) -> None:
     switchover = Mock(is_undecided=False)
     monkeypatch.setattr(coordinator, "Switchover", Mock(return_value=switchover))
     monkeypatch.setattr(coordinator, "_RETRY_INTERVAL", 0)
@@ -88,7 +94,7 @@ def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path
     switchover.run.side_effect = lambda: starts_jobs.append(switchovers.starts_jobs())
 
     def report(text: str) -> None:
-        assert text.startswith("waiting for a ")
+        assert text.startswith("waiting for ")
         assert not commands.pause.called
         assert not switchover.run.called
         if event == "end":
@@ -100,6 +106,7 @@ def test_a_switchover_waits_for_a_task(monkeypatch: pytest.MonkeyPatch, tmp_path
 
     if event == "timeout":
         monkeypatch.setattr(unfinished_tasks, "TIMEOUT", 0.1)
+        monkeypatch.setattr(view_wait, "SLOW", 0)
     with ExitStack() as task:
         task.enter_context(unfinished_tasks.counted_as(kind, tmp_path))
         if event in ("end", "defect"):

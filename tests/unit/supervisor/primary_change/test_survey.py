@@ -56,5 +56,5 @@ def test_a_stop_hurries_once_the_server_has_exited(is_serving: bool, seconds: fl
     )
     nodes.health.app.is_serving = is_serving
     with pytest.raises(SupervisorError, match="No other node"):
-        SwitchoverCoordinator(nodes, Mock(), Mock()).step_down(600, "")
+        SwitchoverCoordinator(nodes, Mock(), Mock()).step_down(600, "", Mock())
     assert nodes.ask.call_args.args == ([], seconds)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import json
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
@@ -23,6 +23,7 @@ from litefs_django.ipc import readers_file, unfinished_requests
 from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
 from litefs_django.supervisor.commit_locks import CommitLocks
 from litefs_django.supervisor.primary_change.switchover import Switchover, SwitchoverTimeouts
+from litefs_django.supervisor.primary_change.view_wait import ViewWait
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system import file_lock
 from litefs_django.system.errors import SupervisorError
@@ -102,8 +103,16 @@ class Attempt:
         ReceivedFileWriter(run_path).begin(0)
         self.progress: list[str] = []
         self.is_canceled = False
+        self.views = ViewWait(run_path)
         self.switchover = Switchover(
-            config, "web2", self.commit_locks, TIMEOUTS, self.progress.append, lambda: self.is_canceled, Mock()
+            config,
+            "web2",
+            self.commit_locks,
+            TIMEOUTS,
+            self.progress.append,
+            lambda: self.is_canceled,
+            Mock(),
+            self.views,
         )
         self._commit_lock = FileLock(commit_lock_path(run_path, "db"))
 
@@ -161,7 +170,7 @@ def let_handoff_succeed(two: Two) -> None:
     two[0].handoff = hand_off
 
 
-def test_waits_for_writes_and_then_for_pages(tmp_path: Path, two: Two) -> None:
+def test_waits_for_writes_and_pages(tmp_path: Path, two: Two) -> None:
     let_handoff_succeed(two)
     attempt = Attempt(tmp_path, two)
     attempt.switchover.timeouts = replace(TIMEOUTS, writes=60, pages=60)
@@ -171,15 +180,13 @@ def test_waits_for_writes_and_then_for_pages(tmp_path: Path, two: Two) -> None:
             with closing(RunningRequest(tmp_path)) as write:
                 write.count_as(Kind.WRITE)
                 switched = pool.submit(attempt.switchover.run)
-                wait_until(lambda: new.is_held_back(Kind.WRITE), "new writes wait")
+                wait_until(lambda: new.is_held_back(Kind.WRITE) and new.is_held_back(Kind.PAGE), "new views wait")
                 assert attempt.may_commit()
-                assert not new.is_held_back(Kind.PAGE)
-            wait_until(lambda: new.is_held_back(Kind.PAGE), "new pages wait")
+            assert not wait([switched], 0.1).done
             assert attempt.may_commit()
             assert not two[0].handoff_requests
         switched.result()
         assert two[0].handoff_requests
-        assert not any(map(new.is_held_back, Kind))
 
 
 def test_gives_up_for_a_long_read_that_would_block_the_only_standby(tmp_path: Path, two: Two) -> None:
@@ -205,7 +212,6 @@ def test_gives_up_for_a_write_that_does_not_end(tmp_path: Path, two: Two) -> Non
     with closing(RunningRequest(tmp_path)) as write:
         write.count_as(Kind.WRITE)
         assert attempt.fail().endswith("requests that write to end: one is still running. web1 is still the primary.")
-        assert not any(map(write.is_held_back, Kind))
     assert attempt.may_commit()
     assert not two[0].handoff_requests
 

@@ -1,0 +1,125 @@
+"""What a view leaves running counts until its end, for a planned change of the primary."""
+
+from __future__ import annotations
+
+import gc
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from contextvars import Context
+from functools import partial
+from io import BytesIO
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from django.core.signals import request_finished
+from django.http import FileResponse, HttpResponse, StreamingHttpResponse
+
+from litefs_django.forwarding.running import left_running
+from litefs_django.ipc import unfinished_requests
+from litefs_django.ipc.unfinished_requests import Gate, Kind
+from tests.support.machine import wait_until
+
+VIEW = 7
+
+
+@pytest.fixture
+def gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
+    unfinished_requests.create_file(tmp_path)
+    monkeypatch.setattr(left_running, "site_conf", Mock(get_settings=lambda: Mock(run_path=tmp_path)))
+    # A response that closes would also close the connections of other tests.
+    monkeypatch.setattr(request_finished, "receivers", [])
+    left_running.track_threads()
+    with closing(Gate(tmp_path)) as gate:
+        yield gate
+
+
+def running(gate: Gate) -> set[tuple[Kind, int | None]]:
+    return {(work.kind, work.view) for work in gate.list_running()}
+
+
+def in_view(function: Callable[[], object]) -> None:
+    context = Context()
+    context.run(left_running.note_view, lambda: VIEW)
+    context.run(function)
+
+
+def start_thread(work: Callable[[], object], *, daemon: bool = False) -> None:
+    threading.Thread(target=work, daemon=daemon).start()
+
+
+def start_through_thread(work: Callable[[], object]) -> None:
+    parent = threading.Thread(target=start_thread, args=[work], daemon=False)
+    parent.start()
+    parent.join()
+
+
+def start_timer(work: Callable[[], object]) -> None:
+    timer = threading.Timer(0, work)
+    timer.daemon = False
+    timer.start()
+
+
+@pytest.mark.parametrize("start", [start_thread, start_through_thread, start_timer, None])
+def test_a_thread_counts_until_it_ends(gate: Gate, start: Callable[..., object] | None) -> None:
+    """The idle thread of a pool does not count."""
+    end = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            in_view(partial(start or pool.submit, lambda: end.wait()))
+            assert running(gate) == {(Kind.THREAD, VIEW)}
+        finally:
+            end.set()
+        wait_until(lambda: not running(gate), "nothing counts")
+
+
+def test_threads_that_do_not_count(gate: Gate) -> None:
+    end = threading.Event()
+    try:
+        in_view(partial(start_thread, lambda: end.wait(), daemon=True))
+        Context().run(start_thread, lambda: end.wait())
+        assert not running(gate)
+    finally:
+        end.set()
+
+
+def test_a_thread_that_cannot_start(gate: Gate) -> None:
+    thread = threading.Thread(target=lambda: None, daemon=False)
+    in_view(thread.start)
+    thread.join()
+    with pytest.raises(RuntimeError):
+        in_view(thread.start)
+    assert not running(gate)
+
+
+def test_a_stream_counts_until_it_is_closed_or_dropped(gate: Gate) -> None:
+    for is_closed in (True, False):
+        response = StreamingHttpResponse(iter([b""]))
+        in_view(partial(left_running.count_response, response))
+        assert running(gate) == {(Kind.RESPONSE, VIEW)}
+        if is_closed:
+            response.close()
+        else:
+            del response
+            gc.collect()
+        assert not running(gate)
+
+
+def test_other_responses_count_only_for_a_receiver_of_request_finished(gate: Gate) -> None:
+    responses = [HttpResponse(), FileResponse(BytesIO())]
+    for response in responses:
+        in_view(partial(left_running.count_response, response))
+    assert not running(gate)
+
+    seen = []
+
+    def finish(**kwargs: object) -> None:
+        seen.append(running(gate))
+
+    request_finished.connect(finish)
+    in_view(partial(left_running.count_response, responses[0]))
+    Context().run(responses[0].close)
+    request_finished.disconnect(finish)
+    assert (seen, running(gate)) == ([{(Kind.RESPONSE, VIEW)}], set())
