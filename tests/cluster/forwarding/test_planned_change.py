@@ -70,7 +70,9 @@ def play(visits: list[Visit], nodes: Sequence[Endpoint], change: Callable[[], ob
                 assert isinstance(client.ask(f"/online/{visit.name}"), events.AcceptConnection)
                 client.message()
                 ready.wait()
-                return client.receive().code
+                while isinstance(event := client.receive(), events.Ping):
+                    client.send(event.response())
+                return event.code
         ready.wait()
         time.sleep(visit.start + 0.5)
         reply = node.fetch(visit.method, f"/left/{visit.way}/?name={visit.name}&seconds={visit.seconds}", timeout=120)
