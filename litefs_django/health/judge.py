@@ -108,13 +108,12 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
             yield rule.problem(f'{name} cannot send to {channel} of LITEFS["ALERTS"]: {error}.', name)
         yield from disk_problems(name, status.free_space, status.wanted_space)
         for saved in status.unreplicated:
-            yield _as_unreplicated_problem(facts, name, saved)
+            yield _as_unreplicated_problem(name, saved)
 
 
-def _as_unreplicated_problem(facts: Facts, name: str, saved: unreplicated.UnreplicatedTransactions) -> Problem:
+def _as_unreplicated_problem(name: str, saved: unreplicated.UnreplicatedTransactions) -> Problem:
     message = f"Unreplicated: {saved}. {name} lost the primary role before it had sent them."
-    if facts.settings.synchronous_mode:
-        message += " These transactions were not acknowledged, unless you have since used --accept-data-loss."
+    message += " They may have been acknowledged."
     if saved.copy:
         message += f" Copy of the database with them: {saved.copy}."
     else:

@@ -20,7 +20,7 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.fixtures import MakeCluster
-from tests.support.node import Node
+from tests.support.node import DATABASE, Node
 from tests.support.project.models import Tag
 from tests.support.variants import exhaustive
 
@@ -58,7 +58,10 @@ def test_a_cut_off_commit_is_not_saved(hosts: Cluster) -> None:
     hosts.wait_settled()
     hosts.wait_equal()
     assert (hooks, primary.tags()) == ([], [])
-    unreplicated.dismiss(primary.settings.data_path)
+    # No client has seen this commit succeed, so its file is kept, and nobody has to look at it.
+    directory = primary.data / unreplicated.DIRECTORY / DATABASE / unreplicated.UNACKNOWLEDGED
+    primary.wait_for(lambda: list(directory.glob("*.ltx")), "it has set the transaction aside")
+    assert primary.report()["unreplicated"] == []
 
 
 def test_a_commit_that_the_next_primary_has_is_saved(hosts: Cluster) -> None:

@@ -193,6 +193,22 @@ class Candidacy:
         known = [self._last_known(peers[name]) for name in self._find_hopeful(record) if name in peers]
         return any(txids is None or not is_behind(txids, _last_txids(final)) for txids in known)
 
+    def has_all_acknowledged(self) -> bool:
+        """Return True if this node surely has each write that another node has acknowledged as the last primary.
+
+        The record's permission is not enough. An admin may have accepted a loss, and the disk of a standby that has
+        restarted may be an image.
+        """
+        # Unlike the records on the disks, this one is surely the last of that primary's grant.
+        record = self.member.state.in_sync
+        if self.positions is None:
+            return False
+        if record.are_final(self.positions):
+            return True
+        if self.receipts is None or not self.receipts.has_followed or self.member.name not in record.receivers:
+            return False
+        return record.allows(self.member.name, self.positions, self.receipts.received)
+
     def _find_hopeful(self, record: InSync) -> list[str]:
         """Return the connected nodes that may have the newest data."""
         hopeful = []

@@ -106,6 +106,7 @@ class LeaseService:
         # The last confirmed lease, until `on_change` finds that it has ended, and clears its deadline.
         self.published_lease: LocalLease | None = None
         self._holder: tuple[str, int] | None = None  # node and grant at the last call of `on_change`
+        self._last_held: int | None = None  # the last grant that this process has held
         self._has_caught_up = False  # False while this new process may still be applying past grants
         self._cluster_id = ""  # the id that LiteFS has read last
         self._ended: dict[str, None] = {}  # the ended sessions, as a set that keeps the oldest first
@@ -210,6 +211,9 @@ class LeaseService:
             grant=lease.grant,
             positions=format_positions(self.candidacy.positions or {}),
             in_sync=self.member.in_sync,
+            is_synchronous=self.member.is_synchronous,
+            # A switchover blocks commits, and hands the lease only to a node that has caught up.
+            has_all_acknowledged=True,
         )
         return await self._get_lease(command)
 
@@ -246,6 +250,8 @@ class LeaseService:
             cluster_id=self._cluster_id,
             positions=format_positions(candidacy.positions or {}),
             in_sync=record,
+            is_synchronous=member.is_synchronous,
+            has_all_acknowledged=self._last_held == state.grants or candidacy.has_all_acknowledged(),
         )
         return await self._get_lease(command)
 
@@ -298,6 +304,7 @@ class LeaseService:
 
     def _hold(self, local_lease: LocalLease) -> None:
         self.published_lease = local_lease
+        self._last_held = local_lease.grant
         # The lease may have ended since it was confirmed. `on_change` has then cleared the deadline already.
         if self.local_lease is not None:
             self.member.own_deadline = local_lease.deadline

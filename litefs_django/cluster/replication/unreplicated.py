@@ -1,4 +1,4 @@
-"""Unreplicated transactions: this node acknowledged them as the primary, and the cluster does not have them.
+"""Unreplicated transactions: this node has them from an earlier primary or as one, and the cluster does not.
 
 LiteFS deletes them when the node follows the new primary (LiteFS v0.5.14, http/server.go, streamDB; store.go,
 processLTXStreamFrame). So their LTX files are linked into DATA_PATH/unreplicated first, and the database is copied
@@ -6,6 +6,13 @@ there. DESIGN.md has an example.
 
 `save` keeps every transaction after `last_shared_txids`. `delete_replicated` deletes those that the cluster has after
 all, and the copies of the database that contain no other unreplicated transactions.
+
+Transactions that were surely never acknowledged are no loss. They are saved under another name, get no copy of the
+database, and are not reported. `set_aside` moves their files into a directory that nothing reads:
+
+    unreplicated/db.sqlite3/000000000000000d-000000000000000d.18f2c41a9be0c7d1.ltx
+    unreplicated/db.sqlite3/000000000000000d-000000000000000d.18f2c41a9be0c7d1.sqlite3
+    unreplicated/db.sqlite3/unacknowledged/0000000000000041-0000000000000041.18f2c5d07a31e6b8.unacknowledged.ltx
 """
 
 from __future__ import annotations
@@ -15,10 +22,12 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
+from litefs_django.cluster.raft.rules.state import StartPositions
 from litefs_django.conf.directories import free_space
 from litefs_django.litefs.positions import Position, Positions
 from litefs_django.litefs.transaction_files import LtxFiles, checksum, checksum_before, ltx_files, txids
@@ -27,8 +36,10 @@ from litefs_django.system.atomic_file import AtomicFile, sync
 from litefs_django.system.paths import exists
 
 DIRECTORY = "unreplicated"
+UNACKNOWLEDGED = "unacknowledged"
 # LiteFS's name and the modification time, because two histories may have the same TXIDs.
-_SAVED_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.[0-9a-f]+\.ltx")
+_SAVED_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.[0-9a-f]+(\.unacknowledged)?\.ltx")
+_UNACKNOWLEDGED_SUFFIX = f".{UNACKNOWLEDGED}.ltx"
 
 # Suffix of a copy of the database. The rest of its name is that of the last transaction that it contains.
 _COPY = ".sqlite3"
@@ -106,11 +117,25 @@ def _last_shared_txid(ltx: LtxFiles, starts: Sequence[Position], lowest: int | N
     return min(shared, default=None)
 
 
-def save(data_path: Path, files: Mapping[str, LtxFiles], last_shared_txids: Mapping[str, int]) -> list[Path]:
+def has_kept_acknowledged(starts: Sequence[StartPositions]) -> bool:
+    """Return True if the last of these consecutive grants surely began with each write that the others acknowledged."""
+    if not starts:
+        return False
+    return all(before.is_synchronous and after.has_all_acknowledged for before, after in pairwise(starts))
+
+
+def save(
+    data_path: Path,
+    files: Mapping[str, LtxFiles],
+    last_shared_txids: Mapping[str, int],
+    *,
+    are_unacknowledged: bool = False,
+) -> list[Path]:
     """Link the LTX files above these TXIDs. Return the last link for each database once all are on the disk.
 
-    Raise OSError.
+    `are_unacknowledged` is True if the cluster surely has each acknowledged one among them. Raise OSError.
     """
+    suffix = _UNACKNOWLEDGED_SUFFIX if are_unacknowledged else ".ltx"
     saved = []
     for database, last_shared_txid in last_shared_txids.items():
         directory = data_path / DIRECTORY / database
@@ -118,7 +143,7 @@ def save(data_path: Path, files: Mapping[str, LtxFiles], last_shared_txids: Mapp
         if not above:
             continue
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        links = [directory / f"{ltx.stem}.{ltx.stat().st_mtime_ns:x}.ltx" for ltx in above]
+        links = [directory / f"{ltx.stem}.{ltx.stat().st_mtime_ns:x}{suffix}" for ltx in above]
         for ltx, link in zip(above, links, strict=True):
             _link(ltx, link)
         for changed in (directory, directory.parent, data_path):
@@ -189,6 +214,26 @@ def delete_replicated(data_path: Path, databases: Collection[str]) -> None:
                 _delete(file)
 
 
+def is_unacknowledged(saved: Path) -> bool:
+    return saved.name.endswith(_UNACKNOWLEDGED_SUFFIX)
+
+
+def set_aside(data_path: Path, databases: Collection[str]) -> list[UnreplicatedTransactions]:
+    """Move the unacknowledged transactions away, and return them. Call this after `delete_replicated`. Raise OSError.
+
+    This needs no sync: a file that a power cut moves back is only compared again.
+    """
+    files = [file for name in databases for file in _saved_files(data_path, name) if is_unacknowledged(file)]
+    found = [_summary(history) for history in _histories(files)]
+    for file in files:
+        directory = file.parent / UNACKNOWLEDGED
+        directory.mkdir(mode=0o700, exist_ok=True)
+        file.rename(directory / file.name)
+        # A rename does nothing if both names are links to one file, as after a second `save`.
+        file.unlink(missing_ok=True)
+    return found
+
+
 def _read(part: Callable[[Path], str], file: Path | None) -> str | None:
     """Return this part of the file; None if the file is missing or incomplete."""
     if file is None:
@@ -204,16 +249,16 @@ def saved_databases(data_path: Path) -> set[str]:
 
 
 def find(data_path: Path) -> list[UnreplicatedTransactions]:
-    """Return the saved transactions; none if this user may not read the directory."""
+    """Return the saved transactions that may have been acknowledged; none if this user may not read the directory."""
     try:
-        return [_summary(files) for files in _histories(data_path)]
+        return [_summary(files) for files in _histories(_reported_files(data_path))]
     except OSError:
         return []
 
 
 def dismiss(data_path: Path) -> list[UnreplicatedTransactions]:
-    """Delete the saved transactions and the copies, and return what was deleted. Raise OSError."""
-    histories = _histories(data_path)
+    """Delete the transactions that `find` returns and the copies, and return what was deleted. Raise OSError."""
+    histories = _histories(_reported_files(data_path))
     found = [_summary(files) for files in histories]
     for files in histories:
         for file in files:
@@ -231,11 +276,11 @@ def _delete(saved: Path) -> None:
     saved.unlink(missing_ok=True)
 
 
-def _histories(data_path: Path) -> list[list[Path]]:
-    """Return the saved files, grouped into consecutive transactions."""
+def _histories(files: Iterable[Path]) -> list[list[Path]]:
+    """Return these saved files, grouped into consecutive transactions."""
     histories: list[list[Path]] = []
     # Commits within one tick of the file system's clock have equal times. Their names begin with the TXID.
-    for file in sorted(_saved_files(data_path), key=lambda file: (file.parent, file.stat().st_mtime_ns, file.name)):
+    for file in sorted(files, key=lambda file: (file.parent, file.stat().st_mtime_ns, file.name)):
         before = histories[-1][-1] if histories else None
         if before and before.parent == file.parent and _read(checksum, before) == _read(checksum_before, file):
             histories[-1].append(file)
@@ -257,6 +302,10 @@ def _summary(files: list[Path]) -> UnreplicatedTransactions:
         last_at=files[-1].stat().st_mtime,
         copy=str(copy) if exists(copy) else None,
     )
+
+
+def _reported_files(data_path: Path) -> Iterator[Path]:
+    return (file for file in _saved_files(data_path) if not is_unacknowledged(file))
 
 
 def _saved_files(data_path: Path, database: str | None = None) -> Iterator[Path]:

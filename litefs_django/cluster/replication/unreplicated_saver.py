@@ -2,9 +2,9 @@
 
 1. When the node becomes the primary, it stores the positions of its databases: its own start.
 2. When another node holds the lease, the relay blocks replication from it until everything after the last shared TXID
-   is saved, with a copy of the database.
+   is saved. If any of that may be an acknowledged write that the cluster lacks, the database is copied, too.
 3. Once the databases are copies of the new primary's, the transactions that the cluster has after all are deleted, and
-   the own start with them.
+   the own start with them. Those that were never acknowledged are set aside, and the others are reported.
 
 The node also stores which grant it followed last. After a restart under the same grant there is nothing to save.
 
@@ -131,8 +131,8 @@ class UnreplicatedSaver:
         # Until LiteFS waits, it may still apply transactions of the last primary.
         await self._is_litefs_waiting.wait()
         saved = await self._save_until_done(lease, starts)
-        if saved:
-            await self._on_disk(self._copy_databases, saved, lease.grant)
+        if doubtful := [last for last in saved if not unreplicated.is_unacknowledged(last)]:
+            await self._on_disk(self._copy_databases, doubtful, lease.grant)
         needs_comparison = await self._on_disk(self._finish, lease)
         # This also finds what was saved before a restart: LiteFS may not have replaced those databases yet.
         saved_databases = await self._on_disk(unreplicated.saved_databases, self._data_path)
@@ -182,7 +182,20 @@ class UnreplicatedSaver:
             later = [start for start in starts if start.grant == lease.grant or last < start.grant < lease.grant]
         later_starts = [parse_positions(start.positions) for start in later]
         shared = unreplicated.last_shared_txids(files, own.positions if own else None, later_starts)
-        return unreplicated.save(self._data_path, files, shared)
+        source = self._find_source(starts, followed, was_primary=own is not None)
+        since_source = [start for start in starts if source is not None and start.grant >= source.grant]
+        are_unacknowledged = unreplicated.has_kept_acknowledged(since_source)
+        return unreplicated.save(self._data_path, files, shared, are_unacknowledged=are_unacknowledged)
+
+    def _find_source(
+        self, starts: tuple[StartPositions, ...], followed: dict[str, Any], *, was_primary: bool
+    ) -> StartPositions | None:
+        """Return the start of the grant that this node's last transactions are from; None if the state lacks it."""
+        if was_primary:
+            found = [start for start in starts if start.node == self._name]
+        else:
+            found = [start for start in starts if _as_followed(start) == followed]
+        return found[-1] if found else None
 
     def _starts_since_own(
         self, own: _OwnStart, lease: HeldLease, starts: tuple[StartPositions, ...]
@@ -248,6 +261,8 @@ class UnreplicatedSaver:
             pause = min(1.1 * pause, _MAX_RETRY)
         try:
             await self._on_disk(unreplicated.delete_replicated, self._data_path, copies)
+            for harmless in await self._on_disk(unreplicated.set_aside, self._data_path, copies):
+                logger.info("Never acknowledged, and not in the cluster: %s. Nothing is lost.", harmless)
             # These two calls stay in the event loop, although they use the disk. A new grant cancels this task, but
             # not a thread, which could then delete a file that the new grant needs.
             self._own_start.unlink(missing_ok=True)
@@ -289,5 +304,5 @@ class UnreplicatedSaver:
         return copies >= there.keys()
 
 
-def _as_followed(lease: HeldLease) -> dict[str, Any]:
-    return {"version": VERSION, "session": lease.session, "grant": lease.grant}
+def _as_followed(held: HeldLease | StartPositions) -> dict[str, Any]:
+    return {"version": VERSION, "session": held.session, "grant": held.grant}

@@ -158,7 +158,7 @@ class InSync:
         `granted` drops `final`. So add the nodes whose `copies` are at these positions: they can then take over if the
         next primary fails before its first record.
         """
-        complete = {name for name, positions in copies.items() if self._are_final(positions)}
+        complete = {name for name, positions in copies.items() if self.are_final(positions)}
         if len(self.nodes) != 1 or complete <= set(self.nodes):
             return self
         return replace(
@@ -191,7 +191,7 @@ class InSync:
             return True
         if positions is None:
             return False
-        if self._are_final(positions):
+        if self.are_final(positions):
             # The node has all that the last primary had, whether the record names it or not.
             return True
         if node not in self.nodes:
@@ -203,7 +203,7 @@ class InSync:
                 return False
         return has_reached(positions, parse_positions(self.settled))
 
-    def _are_final(self, positions: Positions) -> bool:
+    def are_final(self, positions: Positions) -> bool:
         """Return True if the last primary has stopped at exactly these positions."""
         if self.final is None:
             return False

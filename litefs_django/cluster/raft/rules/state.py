@@ -49,6 +49,8 @@ class StartPositions:
     """Positions (TXID/checksum) of the new holder's databases when a grant began, by database name.
 
     `is_confirmed` is True once the holder's standbys have them. Each later primary then continues this history.
+    `is_synchronous` is True if the holder has SYNCHRONOUS_MODE. `has_all_acknowledged` is True if it surely began with
+    each write that the last primary has acknowledged.
     """
 
     grant: int
@@ -56,6 +58,8 @@ class StartPositions:
     positions: dict[str, str]
     session: str = ""
     is_confirmed: bool = False
+    is_synchronous: bool = False
+    has_all_acknowledged: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,8 +101,8 @@ class Acquire:
 
     `after` is the value of State.grants at which the node saw the lease free: a delayed command has no effect.
     `cluster_id` is the id that this node's LiteFS read last. If it differs from the cluster's, the command has no
-    effect: an empty node must not become the primary of a cluster that has data. `positions` is as in StartPositions.
-    `in_sync` is the record that allows this node to become the primary.
+    effect: an empty node must not become the primary of a cluster that has data. `in_sync` is the record that allows
+    this node to become the primary. `positions` and the two flags are as in StartPositions.
     """
 
     session: str
@@ -109,6 +113,8 @@ class Acquire:
     cluster_id: str
     positions: dict[str, str] = field(default_factory=dict)
     in_sync: InSync = NO_RECORD
+    is_synchronous: bool = False
+    has_all_acknowledged: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,6 +128,8 @@ class TakeOver:
     grant: int
     positions: dict[str, str] = field(default_factory=dict)
     in_sync: InSync = NO_RECORD
+    is_synchronous: bool = False
+    has_all_acknowledged: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,7 +235,9 @@ def _is_typed(command: Command) -> bool:
     kinds: dict[str, Any] = {
         "after": int,
         "grant": int,
+        "has_all_acknowledged": bool,
         "in_sync": dict,
+        "is_synchronous": bool,
         "positions": dict,
         "renewals": int,
         "seconds": float,
@@ -295,7 +305,14 @@ def _freed(state: State, in_sync: InSync) -> State:
 def _granted(state: State, command: Acquire | TakeOver) -> State:
     grant = state.grants + 1
     lease = HeldLease(session=command.session, node=command.node, value=command.value, ttl=command.ttl, grant=grant)
-    start = StartPositions(grant=grant, node=command.node, positions=command.positions, session=command.session)
+    start = StartPositions(
+        grant=grant,
+        node=command.node,
+        positions=command.positions,
+        session=command.session,
+        is_synchronous=command.is_synchronous,
+        has_all_acknowledged=command.has_all_acknowledged,
+    )
     starts = (*state.starts, start)[-MAX_STARTS:]
     in_sync = newest(state.in_sync, command.in_sync).granted(command.node)
     return replace(state, grants=grant, lease=lease, starts=starts, in_sync=in_sync)

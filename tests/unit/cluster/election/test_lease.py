@@ -59,6 +59,7 @@ class FakeMember:
         self.waiting: list[Command] = []
         self.published: list[float] = []
         self.is_member = True
+        self.is_synchronous = True
         self.member_list = MemberList(names=("web1", "web2"))
         self.in_sync = NO_RECORD
         self.reports = SimpleNamespace(
@@ -558,6 +559,44 @@ async def test_a_standby_whose_spool_does_not_continue_its_data(
     member.positions = at(5)
     member.in_sync = InSync(version=1, nodes=("web1", "web2", "web3"), receivers={"web1": "x"})
     assert await lease.acquire("s1", "") is outcome
+
+
+STANDBY = InSync(version=1, nodes=("web1", "web2"), receivers={"web1": "x"})
+
+
+@pytest.mark.parametrize(
+    ("record", "has_followed", "has_all"),
+    [
+        pytest.param(STANDBY, True, True, id="standby"),
+        pytest.param(STANDBY, False, False, id="standby that has restarted"),
+        pytest.param(replace(STANDBY, receivers={"web1": "lost"}), True, False, id="standby with a new spool"),
+        pytest.param(replace(STANDBY, receivers={}), True, False, id="replica that no commit waits for"),
+        pytest.param(InSync(version=1, nodes=("web2",), alone_since=1.0), True, False, id="primary was alone"),
+        pytest.param(STANDBY.stopped("web2", format_positions(at(7))), False, True, id="orderly stop"),
+        pytest.param(STANDBY.stopped("web2", format_positions(at(8))), True, False, id="behind an orderly stop"),
+        pytest.param(NO_RECORD, True, False, id="record only on the disks"),
+    ],
+)
+async def test_a_start_says_if_it_surely_has_each_acknowledged_write(
+    lease: LeaseService, member: FakeMember, record: InSync, has_followed: bool, has_all: bool
+) -> None:
+    receipts = SimpleNamespace(received=Receipt("x", at(7)), arrived={}, has_followed=has_followed)
+    lease.candidacy.receipts = cast("ReceiptSender", receipts)
+    member.positions = at(7)
+    member.state = State(grants=1, in_sync=record)
+    member.in_sync = record.after_data_loss("web1")  # so that each of these nodes gets the lease
+    assert await lease.acquire("s1", "") is DONE
+    (start,) = member.state.starts
+    assert (start.is_synchronous, start.has_all_acknowledged) == (True, has_all)
+
+
+async def test_a_primary_that_succeeds_itself_has_each_acknowledged_write(
+    lease: LeaseService, member: FakeMember
+) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    assert await lease.on_litefs_exit(now() + 1) is DONE
+    assert await lease.acquire("s2", "") is DONE
+    assert [start.has_all_acknowledged for start in member.state.starts] == [False, True]
 
 
 async def test_only_member_becomes_the_primary_with_a_disk_that_was_restored(

@@ -7,6 +7,7 @@ import itertools
 import json
 import threading
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -18,7 +19,7 @@ from litefs_django.cluster.raft.rules.state import HeldLease, StartPositions, St
 from litefs_django.cluster.replication import unreplicated
 from litefs_django.cluster.replication.unreplicated_saver import FOLLOWED, OWN_START, UnreplicatedSaver
 from litefs_django.litefs.positions import Position
-from tests.unit.cluster.replication.test_unreplicated import position, write_ltx
+from tests.unit.cluster.replication.test_unreplicated import ltx_file, position, write_ltx
 
 SAVING = 0.2  # seconds
 
@@ -71,11 +72,11 @@ async def test_lease_changes_while_files_are_saved(
         write_ltx(tmp_path, "a", txid)
     has_begun, save = threading.Event(), unreplicated.save
 
-    def save_slowly(*args: Any) -> list[Path]:
+    def save_slowly(*args: Any, **kwargs: Any) -> list[Path]:
         if not has_begun.is_set():
             has_begun.set()
             threading.Event().wait(SAVING)
-        return save(*args)
+        return save(*args, **kwargs)
 
     monkeypatch.setattr(unreplicated, "save", save_slowly)
     nodes = fake_nodes(lambda: {"a": position(5)}, lambda: {"a": position(5)})
@@ -181,12 +182,96 @@ async def test_database_is_copied_once_litefs_tries_to_replicate(was_primary: Pa
     assert Path(found.copy).read_bytes() == complete
 
 
+def start(grant: int, node: str = "other", **flags: bool) -> StartPositions:
+    """Return a start at 3 that has each acknowledged write, unless the flags differ."""
+    sure = {"is_synchronous": True, "has_all_acknowledged": True}
+    return StartPositions(
+        grant=grant, node=node, session=f"s{grant}", positions={"a": str(position(3))}, **sure | flags
+    )
+
+
+def rejoin(data_path: Path, *starts: StartPositions) -> UnreplicatedSaver:
+    """Follow the last of these grants, in which other transactions have the TXIDs 4 and 5."""
+
+    def here() -> Position:
+        for txid in (4, 5):
+            write_ltx(data_path, "a", txid, history=1, before=int(txid > 4))
+        return position(5, 1)
+
+    (data_path / "dbs" / "a" / "database").write_bytes(bytes(100))
+    return follow(data_path, replace(state(starts[-1].grant, txid=3), starts=starts), here, lambda: position(5, 1))
+
+
+async def save_and_die(data_path: Path, *starts: StartPositions) -> None:
+    """Save for the last of these grants, and end before LiteFS has replaced the database."""
+    nodes = fake_nodes(lambda: {"a": position(5)}, lambda: {"a": position(3)})
+    unreplicated_saver = UnreplicatedSaver("this", data_path, data_path / "lease", nodes, lambda grant: None)
+    unreplicated_saver.on_change(replace(state(starts[-1].grant, txid=3), starts=starts))
+    while not unreplicated_saver.try_to_follow(starts[-1].grant):
+        await asyncio.sleep(0.01)
+
+
+def reported(data_path: Path) -> list[tuple[int, int]]:
+    return [(it.first, it.last) for it in unreplicated.find(data_path)]
+
+
+def test_unacknowledged_transactions_are_kept_but_not_reported(
+    was_primary: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    starts = (start(1, "this", has_all_acknowledged=False), start(2), start(3))
+    committed = [ltx_file(was_primary, "a", txid).read_bytes() for txid in (4, 5)]
+    asyncio.run(save_and_die(was_primary, *starts))
+    assert reported(was_primary) == []
+    with caplog.at_level("INFO"):
+        unreplicated_saver = rejoin(was_primary, *starts)
+    assert reported(was_primary) == unreplicated.dismiss(was_primary) == []
+    files = sorted(path for path in (was_primary / unreplicated.DIRECTORY).rglob("*") if path.is_file())
+    assert [file.read_bytes() for file in files] == committed, "the database is not copied"
+    assert [record.levelname for record in caplog.records] == ["INFO"]
+    assert unreplicated_saver.last_followed() == "s3/3", "later grants need not compare them"
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [
+        pytest.param([start(1, "this"), start(2, has_all_acknowledged=False)], id="next primary"),
+        pytest.param([start(1, "this"), start(2, has_all_acknowledged=False), start(3)], id="primary in between"),
+        pytest.param([start(1, "this"), start(2), start(3, has_all_acknowledged=False)], id="later primary"),
+        pytest.param([start(1, "this", is_synchronous=False), start(2)], id="commits did not wait"),
+        pytest.param([start(1), start(2)], id="own grant is forgotten"),
+    ],
+)
+def test_transactions_are_reported_in_doubt(was_primary: Path, starts: list[StartPositions]) -> None:
+    rejoin(was_primary, *starts)
+    (found,) = unreplicated.find(was_primary)
+    assert (found.first, found.last) == (4, 5)
+    assert found.copy
+
+
+@pytest.mark.parametrize(("session", "expected"), [("s1", []), ("before all nodes restarted", [(4, 5)])])
+def test_a_replica_judges_by_the_grant_that_it_followed(
+    was_primary: Path, session: str, expected: list[tuple[int, int]]
+) -> None:
+    (was_primary / "lease" / OWN_START).unlink()
+    (was_primary / "lease" / FOLLOWED).write_text(json.dumps({"version": 1, "session": session, "grant": 1}))
+    rejoin(was_primary, start(1, "third"), start(2))
+    assert reported(was_primary) == expected
+
+
+def test_a_later_grant_does_not_end_a_doubt(was_primary: Path) -> None:
+    (was_primary / "lease" / OWN_START).unlink()
+    starts = (start(1, "third"), start(2, has_all_acknowledged=False), start(3))
+    asyncio.run(save_and_die(was_primary, *starts[:2]))
+    rejoin(was_primary, *starts)
+    assert reported(was_primary) == [(4, 5)]
+
+
 @pytest.fixture
 def saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The arguments of each call of `save`, which does nothing."""
     calls: list[Any] = []
 
-    def save(data_path: Path, files: object, last_shared_txids: object) -> list[Path]:
+    def save(data_path: Path, files: object, last_shared_txids: object, **kwargs: object) -> list[Path]:
         calls.append(last_shared_txids)
         return []
 
@@ -199,18 +284,18 @@ def test_restart_under_the_same_grant_saves_nothing(tmp_path: Path, saved: list[
     """Otherwise tens of thousands of files from a busy primary would be linked and compared."""
     write_ltx(tmp_path, "a", 2)
 
-    def start(grant: int) -> None:
+    def restart(grant: int) -> None:
         unreplicated_saver = follow(tmp_path, state(grant, txid=2), lambda: position(2), lambda: position(2))
         assert unreplicated_saver.try_to_follow(grant)
 
-    start(1)
+    restart(1)
     for txid in (3, 4):
         write_ltx(tmp_path, "a", txid)
-    start(1)
+    restart(1)
     assert saved == [{"a": 2}]
     (tmp_path / "lease" / FOLLOWED).write_text("cut sh")
-    start(1)
-    start(2)
+    restart(1)
+    restart(2)
     assert saved == [{"a": 2}] * 3
 
 
