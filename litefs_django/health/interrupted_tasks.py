@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from litefs_django.health.rules import Problem, Rule
+from litefs_django.system.atomic_file import is_temporary, sync, write_atomically
 from litefs_django.system.paths import exists
 
 DIRECTORY = "interrupted"
@@ -19,10 +20,11 @@ _LISTED = 3
 
 
 def record(data_path: Path, task_id: str, name: str) -> None:
-    """Add a task, unless it is there. Raise OSError."""
+    """Add a task, unless it is there, and return once it is on the disk. Raise OSError."""
     directory = data_path / DIRECTORY
     directory.mkdir(exist_ok=True)
-    (directory / quote(task_id, safe="")).write_text(name)
+    sync(data_path)
+    write_atomically(directory / quote(task_id, safe=""), name)
 
 
 def problems(data_path: Path) -> list[Problem]:
@@ -52,7 +54,8 @@ def dismiss(data_path: Path) -> list[str]:
 
 def _paths(data_path: Path) -> list[Path]:
     directory = data_path / DIRECTORY
-    return [directory / name for name in os.listdir(directory)] if exists(directory) else []
+    names = os.listdir(directory) if exists(directory) else []
+    return [directory / name for name in names if not is_temporary(name)]
 
 
 def _describe(path: Path) -> str:

@@ -17,6 +17,7 @@ from litefs_django.system.system_calls import exchange_files
 _FIRST_BYTE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
 # Bytes that `reserve_space` reserves.
 RESERVED_SIZE = 16 << 10
+_SUFFIX = ".litefs_part"
 
 
 class AtomicFile:
@@ -28,7 +29,7 @@ class AtomicFile:
 
     def __init__(self, target: Path) -> None:
         self.target = target
-        self.path = target.with_name(f".{target.name}.litefs_part")
+        self.path = target.with_name(f".{target.name}{_SUFFIX}")
         self._descriptor = -1
 
     def __enter__(self) -> Self:
@@ -71,6 +72,11 @@ class AtomicFile:
             self.path.unlink()
         os.close(self._descriptor)
         self._descriptor = -1
+
+
+def is_temporary(name: str) -> bool:
+    """Return True for the name of an AtomicFile's temporary file, which a killed process may have left."""
+    return name.endswith(_SUFFIX)
 
 
 def write_atomically(path: Path, text: str) -> None:
