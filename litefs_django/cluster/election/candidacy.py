@@ -25,6 +25,7 @@ from litefs_django.cluster.raft.rules.in_sync import (
     refusal_at_first_start,
     refusal_beside_newer,
     refusal_without_record,
+    refusal_without_standby,
 )
 from litefs_django.cluster.raft.rules.layout import FAR, Layout
 from litefs_django.cluster.raft.rules.timing import ANSWER, RETRY
@@ -44,8 +45,6 @@ _PREFERENCE_TRIPS = 4
 FULL_DISK_WAIT = 2.0
 # Seconds that a standby waits for a running node that may have more: after its own restart, or the primary's stop.
 RESTART_WAIT = 10.0
-# Seconds that a fixed primary waits for its standby after a start. Machines that boot together can be this far apart.
-STANDBY_WAIT = 30.0
 
 _INCOMPLETE = (
     "it has not copied all databases yet. Start a node that has them. If there is none, restart litefs_run with "
@@ -155,16 +154,7 @@ class Candidacy:
         seconds_free = self._seconds_free()
         if seconds_free < FULL_DISK_WAIT and self.member.reports.declines_standby_role:
             return True
-        if seconds_free < STANDBY_WAIT and self._awaits_standby():
-            return True
         return seconds_free < RESTART_WAIT and self._awaits_former_primary()
-
-    def _awaits_standby(self) -> bool:
-        """Return True if this fixed primary has restarted, and only an absent standby can show that its disk is old."""
-        member = self.member
-        if member.fixed_primary is None or member.state.grants:
-            return False
-        return not member.nodes.intersection(member.in_sync.receivers) <= {member.name, *member.peers}
 
     def _awaits_former_primary(self) -> bool:
         """Return True if this standby has restarted, and the former primary may return with more than it has.
@@ -394,17 +384,14 @@ class Candidacy:
         if record.final is not None and self.is_stopping():
             # If all nodes are stopping, this one's commits might reach no other (DESIGN.md, "All nodes stop").
             return _Verdict()
-        missing = self.member.reports.missing_members
+        if reason := self._describe_absent_nodes():
+            return _Verdict(reason=reason)
         is_fixed = self.member.fixed_primary is not None
         if self.member.reports.is_first_election:
-            if missing:
-                return _Verdict(reason=refusal_at_first_start(missing))
             if self.positions is None:
                 return _Verdict()
             if ahead := self._find_rivals_ahead():
                 return _Verdict(reason=refusal_beside_newer(ahead, is_fixed=is_fixed))
-        elif missing:
-            return _Verdict(reason=refusal_without_record(missing))
         received = self.receipts.received if self.receipts else None
         if record.allows(name, self.positions, received):
             return _Verdict(record)
@@ -413,6 +400,15 @@ class Candidacy:
             return _Verdict()
         hopeful = self._find_hopeful(record)
         return _Verdict(reason=record.refusal(name, self.member.peers, hopeful, received, is_fixed=is_fixed))
+
+    def _describe_absent_nodes(self) -> str:
+        """Return a refusal if a node that is not connected may have newer data than any record shows; otherwise ""."""
+        reports = self.member.reports
+        if missing := reports.missing_members:
+            return refusal_at_first_start(missing) if reports.is_first_election else refusal_without_record(missing)
+        if standbys := reports.absent_standbys:
+            return refusal_without_standby(standbys, self.member.name)
+        return ""
 
     def _is_alone(self, record: InSync) -> bool:
         member = self.member

@@ -84,6 +84,19 @@ class DataReports:
         return [] if is_majority_known else sorted(stored_by - with_record)
 
     @property
+    def absent_standbys(self) -> list[str]:
+        """The standbys that a fixed primary needs after its start: only they can show that its disk is old.
+
+        No majority stores its records, so the disk may be an image, and its record may be outdated, too.
+        """
+        member = self._member
+        if member.fixed_primary is None or member.state.grants or self._is_bootstrap:
+            return []
+        # The record of an accepted loss has no standbys. A node that has left NODES cannot connect.
+        standbys = set(self.newest_record.receivers).intersection(member.nodes)
+        return sorted(standbys - {member.name, *member.peers})
+
+    @property
     def is_first_election(self) -> bool:
         """True if no record is known, and no node has been the primary. Any node may then have the newest data.
 

@@ -70,6 +70,20 @@ def test_of_two_nodes_only_the_primary_has_to_run(make_cluster: MakeCluster) -> 
 
 
 @pytest.mark.slow
+def test_a_restarted_primary_waits_for_its_standby(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(2, election="static", tables=False)
+    primary, standby = cluster.primary, cluster.standby
+    primary.kill("all")
+    standby.kill("all")
+    primary.start()
+    primary.wait_for_line("it waits for its standby")
+    assert not primary.is_primary()
+    assert f"Start {standby.name}" in primary.run_command("litefs_status").stdout
+    primary.succeed("litefs_promote", "--accept-data-loss", "--noinput")
+    assert primary.is_primary()
+
+
+@pytest.mark.slow
 def test_a_primary_with_old_data_does_not_lead(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(2, election="static", server="gunicorn")
     primary, replica = cluster.nodes

@@ -262,6 +262,16 @@ def refusal_without_record(lost: Sequence[str]) -> str:
     )
 
 
+def refusal_without_standby(absent: Sequence[str], node: str) -> str:
+    """Return why the fixed primary `node` does not lead after its start (DataReports.absent_standbys)."""
+    names = " and ".join(absent)
+    return (
+        f"it waits for its standby, which alone can show that this disk has each acknowledged write. Start {names}. To "
+        f"continue without {names}, run {_data_loss_command(node)}. That loses nothing, unless this disk was restored "
+        "from a copy"
+    )
+
+
 def refusal_at_first_start(absent: Sequence[str]) -> str:
     """Return why there is no first primary while these nodes are not connected."""
     return (

@@ -63,7 +63,7 @@ class FakeMember:
         self.member_list = MemberList(names=("web1", "web2"))
         self.in_sync = NO_RECORD
         self.reports = SimpleNamespace(
-            missing_members=[], is_first_election=False, copies=None, declines_standby_role=False
+            missing_members=[], absent_standbys=[], is_first_election=False, copies=None, declines_standby_role=False
         )
         self.is_disk_full = False
         self.layout = Layout()
@@ -762,8 +762,14 @@ async def test_the_first_election_waits_for_this_nodes_positions(lease: LeaseSer
 async def test_a_fixed_primary_waits_for_its_standby_after_a_start(lease: LeaseService, member: FakeMember) -> None:
     member.fixed_primary = "web1"
     member.in_sync = InSync(version=1, nodes=("web1", "web2"), receivers={"web2": "spool"})
+    member.reports.absent_standbys = ["web2"]
     assert await lease.acquire("s1", "") is REFUSED
-    await asyncio.sleep(candidacy.STANDBY_WAIT - 1)
+    await asyncio.sleep(3600)
     assert await lease.acquire("s2", "") is REFUSED
-    await asyncio.sleep(2)
+    refusal = lease.candidacy.refusal
+    assert refusal is not None
+    assert (
+        "Start web2. To continue without web2, run manage.py litefs_promote web1 --accept-data-loss" in refusal.reason
+    )
+    member.reports.absent_standbys = []
     assert await lease.acquire("s3", "") is DONE

@@ -6,6 +6,7 @@ import asyncio
 import json
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -147,6 +148,34 @@ def test_the_first_election_waits_for_all_nodes(tmp_path: Path, fixed_primary: s
     assert member.reports.missing_members == [], "it has returned with an upgrade"
     member.on_hello("web3", replace(hello, in_sync=RECORD))
     assert not member.reports.is_first_election
+
+
+def restart_with_standby(
+    directory: Path, nodes: tuple[str, ...] = ("web1", "web2", "web3"), **options: Any
+) -> LocalMember:
+    member = LocalMember("web1", nodes, ttl=3.0, directory=directory, **options)
+    member.reports.stored_record = InSync(version=1, nodes=("web1", "web2"), receivers={"web2": "spool"})
+    return member
+
+
+def test_a_fixed_primary_needs_its_standby_after_a_start(tmp_path: Path) -> None:
+    member = restart_with_standby(tmp_path, fixed_primary="web1")
+    member.on_hello("web3", member.hello())
+    assert member.reports.absent_standbys == ["web2"], "another replica can lack acknowledged writes"
+    member.on_hello("web2", member.hello())
+    assert member.reports.absent_standbys == []
+
+
+def test_an_admin_can_start_a_fixed_primary_without_its_standby(tmp_path: Path) -> None:
+    member = restart_with_standby(tmp_path, fixed_primary="web1")
+    member.reports.accept_data_loss()
+    assert member.reports.absent_standbys == []
+    assert restart_with_standby(tmp_path, fixed_primary="web1", is_bootstrap=True).reports.absent_standbys == []
+    assert restart_with_standby(tmp_path, ("web1", "web3"), fixed_primary="web1").reports.absent_standbys == []
+
+
+def test_an_elected_primary_needs_a_majority_and_not_its_standby(tmp_path: Path) -> None:
+    assert restart_with_standby(tmp_path).reports.absent_standbys == []
 
 
 def test_bootstrap_waits_for_no_node(tmp_path: Path) -> None:
