@@ -35,7 +35,12 @@ def check_forwarding(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 
 @check("settings", _middleware_settings)
 def check_middleware_order(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Report middleware before LiteFSMiddleware: Django's own (E032), and others, which may write (W033).
+    """Report middleware before LiteFSMiddleware (E032, W033)."""
+    return middleware_order_messages()
+
+
+def middleware_order_messages() -> Iterator[CheckMessage]:
+    """Yield an error for Django's own middleware before LiteFSMiddleware, and a warning for others, which may write.
 
     Only Django's is an error, which stops commands: what other middleware does is unknown.
     """
@@ -82,6 +87,10 @@ def check_missing_middleware(configured: LiteFSSettings) -> Iterator[CheckMessag
 @check("settings", valid_settings)
 def check_secret(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report a SECRET that is one of Django's keys (E034)."""
+    return secret_errors(configured)
+
+
+def secret_errors(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     try:
         keys = {force_bytes(key) for key in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)}
     except ImproperlyConfigured:  # SECRET_KEY is empty

@@ -18,6 +18,7 @@ from django.core.checks import run_checks
 
 from litefs_django.checks.caches_sessions_uploads import find_caches, has_local_session_files
 from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.checks.forwarding import MIDDLEWARE, middleware_order_messages, secret_errors
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.checks.setups import is_shared
 from litefs_django.checks.storages import disk_storages
@@ -51,6 +52,7 @@ def describe(
     litefs = _online_settings()
     copy = Path(root)
     errors, warnings = _other_checks()
+    errors += _errors_on_machines(litefs)
     options = {**settings.LITEFS_DEPLOY, "ENV_FILE": env_file}  # type: ignore[misc]
     deploy = parse_deploy_settings(json.loads(json.dumps(options, default=str)))  # as the command has read them
     storages = {place: Path(storage.location) for place, storage in disk_storages().items()}
@@ -100,6 +102,14 @@ def _other_checks() -> tuple[list[str], list[str]]:
     messages = run_checks(databases=databases, include_deployment_checks=True)
     warnings = [message for message in messages if message not in errors and message.id not in _NOT_SHOWN]
     return check_texts(errors), check_texts(warnings)
+
+
+def _errors_on_machines(litefs: LiteFSSettings) -> list[str]:
+    """Return this app's errors about SECRET and MIDDLEWARE. Django skips them here, because LiteFS is disabled."""
+    messages = list(secret_errors(litefs))
+    if MIDDLEWARE in settings.MIDDLEWARE:
+        messages += middleware_order_messages()
+    return check_texts(message for message in messages if message.is_serious())
 
 
 @site_checks.register

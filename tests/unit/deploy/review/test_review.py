@@ -182,6 +182,21 @@ def test_development_settings_stop_each_deploy(checkout: Checkout) -> None:
 
 
 @pytest.mark.slow
+def test_settings_that_a_machine_would_refuse(checkout: Checkout) -> None:
+    """A dry run has no trial, which would find them, too."""
+    assert checkout.deploy(*FIRST).has_begun
+    settings = """
+        LITEFS["SECRET"] = SECRET_KEY
+        MIDDLEWARE = [*MIDDLEWARE[1:], MIDDLEWARE[0]]
+    """
+    checkout.add({"litefs_settings.py": settings})
+    result = checkout.deploy("--dry-run")
+    assert not result.has_begun
+    assert "(litefs_django.E034)" in result.refusal
+    assert "(litefs_django.E032)" in result.refusal
+
+
+@pytest.mark.slow
 def test_errors_stop_a_later_deploy(checkout: Checkout) -> None:
     checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["litefs_django.files"]'})
     assert checkout.deploy(*FIRST).has_begun
