@@ -244,6 +244,11 @@ def _is_deletion(operation: Operation) -> bool:
     return any(_DELETING_SQL.match(statement) for script in scripts for statement in split(str(script)))
 
 
+def run_own_code(migrations: Iterable[Migration]) -> bool:
+    """Return True if these migrations have an operation whose effect only a run can show, such as RunPython."""
+    return any(has_own_code(operation) for migration in migrations for operation in migration.operations)
+
+
 def are_additions(migrations: Iterable[Migration]) -> bool:
     """Return True if older code works without unapplying these migrations."""
     for migration in migrations:

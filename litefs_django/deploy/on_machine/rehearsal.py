@@ -30,6 +30,7 @@ from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnl
 from litefs_django.deploy.on_machine.leftovers import Leftovers
 from litefs_django.deploy.on_machine.machine_files import read_manifest
 from litefs_django.deploy.on_machine.preloading import has_memory_for
+from litefs_django.deploy.on_machine.row_counts import count_rows, describe_losses
 from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
 from litefs_django.litefs.wal import commit_sizes
@@ -85,6 +86,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     - `lock`: the seconds of the longest transaction on LiteFS
     - `space`: the bytes that each node needs
     - `lost_columns`: those that the migrations erase, although they may belong to the `unknown` migrations
+    - `lost_rows`: a text for each table from which they delete rows, if they run code of their own
     - `untried`: a sentence for each part that the isolation has prevented
     - `is_measured`: False if that part is a migration; the figures then are lower limits
     """
@@ -146,7 +148,11 @@ def _rehearse(
     copy()
     export_seconds = time.monotonic() - began
     sizes = _sizes()
+    all_pending = list(chain.from_iterable(pending.values()))
+    # Django's own operations delete rows only with their table, and counting reads all tables.
+    rows_before = _count_rows() if migrations.run_own_code(all_pending) else {}
     migrate_seconds, changes = _migrate(site)
+    lost_rows = _lost_rows(rows_before)
     # Read `untried` before the page is requested: a page that cannot be tried does not affect the figures.
     is_measured = not site.untried
     lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
@@ -158,17 +164,17 @@ def _rehearse(
     copy_seconds = export_seconds * copied_size / max(1, sum(sizes.values()))
     # The time of the migrations includes one start of the site.
     cost = _estimate(changes.values(), seconds_on_copy=max(0.0, migrate_seconds - start_seconds))
-    all_pending = list(chain.from_iterable(pending.values()))
     unknown = {name for found in leftovers.values() for name in found.unknown}
     return {
         "names": sorted({str(migration) for migration in all_pending}),
         "aliases": aliases,
         "obstacles": migrations.obstacles(all_pending),
-        "deletes_data": any(_deletes_data(alias, pending[alias]) for alias in pending),
+        "deletes_data": bool(lost_rows) or any(_deletes_data(alias, pending[alias]) for alias in pending),
         "are_additions": is_measured and migrations.are_additions(all_pending),
         "untried": site.untried,
         "is_measured": is_measured,
         "lost_columns": lost_columns,
+        "lost_rows": lost_rows,
         "unknown": sorted(unknown),
         "flaws": flaws,
         "seconds": migrate_seconds,
@@ -244,6 +250,20 @@ def _pending_by_alias() -> dict[str, list[Migration]]:
 def _deletes_data(alias: str, pending: list[Migration]) -> bool:
     applied = MigrationRecorder(connections[alias]).applied_migrations()
     return any(migrations.deletes_data(migration, applied) for migration in pending)
+
+
+def _count_rows() -> dict[str, dict[str, int]]:
+    """Return the rows in each table of the copies, by alias. A cache may be emptied, so it does not count."""
+    caches = [str(cache.get("LOCATION")) for cache in settings.CACHES.values()]
+    return {alias: count_rows(_DIRECTORY / name, ignored=caches) for alias, name in copies.names().items()}
+
+
+def _lost_rows(before: Mapping[str, Mapping[str, int]]) -> list[str]:
+    """Describe the rows that the copies have lost since `_count_rows` has returned `before`."""
+    if not before:
+        return []
+    after = _count_rows()
+    return [loss for alias in before for loss in describe_losses(before[alias], after[alias])]
 
 
 def _lost_columns(

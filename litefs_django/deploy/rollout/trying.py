@@ -122,10 +122,11 @@ class Rehearsal:
     aliases: Sequence[str] = ()  # of the databases that they change
     are_additions: bool = False
     obstacles: Sequence[str] = ()  # to a rollback
-    deletes_data: bool = False  # True if they drop a table or a column
+    deletes_data: bool = False  # True if they drop a table or a column, or delete rows
     flaws: Mapping[str, str] = field(default_factory=dict)  # of the page
     untried: Sequence[str] = ()  # sentences about what could not run in isolation
     lost_columns: Sequence[str] = ()
+    lost_rows: Sequence[str] = ()  # a text for each table
     unknown: Sequence[str] = ()  # the applied migrations that the release lacks
     is_measured: bool = False
     seconds: float = 0  # on the copy
@@ -205,6 +206,8 @@ def report_rehearsal(cluster: Cluster, console: Console, release: Release, found
         result = f"{found.seconds:.1f} s on the copy" if found.is_measured else "not tried"
         console.note(f"Migrations: {', '.join(found.names)} ({result})")
     _warn(console, found.untried)
+    if found.lost_rows:
+        console.note(f"Warning: the migrations delete rows: {'; '.join(found.lost_rows)}.")
     if lost := found.lost_columns:
         verb = "would" if found.is_measured else "may"
         problem = (

@@ -63,6 +63,24 @@ def test_the_oracle_catches_the_refusals(site: Oracle) -> None:
     assert not found["is_measured"]
 
 
+WITH_ROWS = """
+import contextlib, sqlite3
+from litefs_django.deploy.on_machine import rehearsal
+def export_rows(export=rehearsal._export):
+    export()
+    with contextlib.closing(sqlite3.connect(rehearsal._DIRECTORY / "db.sqlite3")) as copy:
+        copy.executescript("CREATE TABLE item (x); INSERT INTO item VALUES (1), (2), (3)")
+rehearsal._export = export_rows
+"""
+
+
+@pytest.mark.slow
+def test_python_that_deletes_rows(site: Oracle) -> None:
+    site.add_migration("editor.execute('DELETE FROM item WHERE x > 1')")
+    found = rehearse(site, WITH_ROWS)
+    assert (found["deletes_data"], found["lost_rows"]) == (True, ["2 of 3 in item"])
+
+
 @pytest.mark.slow
 def test_a_migration_that_needs_a_service(site: Oracle) -> None:
     site.add_migration(f"ways.connect({site.port})")

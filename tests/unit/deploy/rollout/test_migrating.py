@@ -57,6 +57,7 @@ def rehearse(
         ({"are_additions": True, "lock": 8}, True, False, "Requests will wait"),
         ({"keeps_serving": True, "lock": 8}, False, True, "locks the database for about 8 s"),
         ({"is_measured": False, "untried": ["it runs git."]}, True, True, "a.0002 (not tried)\nWarning: it runs git."),
+        ({"lost_rows": ["3 of 10 in a_item"]}, True, False, "Warning: the migrations delete rows: 3 of 10 in a_item."),
         ({"untried": ["the page / was not tried."]}, True, False, "Warning: the page / was not tried."),
     ],
 )
