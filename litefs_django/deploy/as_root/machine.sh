@@ -1140,7 +1140,12 @@ list_copies() {
         -exec awk 1 {} + 2> /dev/null || true
 }
 
-confirm_copy() { as_site mv -T "$STATE/copies/.pending/$1" "$STATE/copies/$1"; as_site sync "$STATE/copies" "$STATE"; }
+# moment_of_primary DATABASE...: prints the Unix time, and then their positions. Fails on a replica, which has .primary.
+moment_of_primary() {
+    # shellcheck disable=SC2016 # the inner shell expands the variables
+    as_site timeout 5 sh -ec 'cd "$0"; date +%s; for name; do cat "./$name-pos"; done; [ ! -e .primary ]' \
+        "$STATE/databases" "$@"
+}
 
 # send_copy NAME: prints a tar.
 send_copy() { as_site tar --create --directory "$STATE/copies/$1" .; }

@@ -26,7 +26,7 @@ from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 from litefs_django.litefs.mount import LiteFSMount
 
-_CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
+CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 
 
 def names() -> dict[str, str]:
@@ -155,8 +155,8 @@ def catch_up() -> None:
         raise DeployError("There is no primary.")
     positions = peers_from_settings(site_conf.read()).client(primary.name).positions()
     for alias, name in names().items():
-        if not node.wait_for(positions.get(name), _CATCH_UP_TIMEOUT, alias):
-            raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
+        if not node.wait_for(positions.get(name), CATCH_UP_TIMEOUT, alias):
+            raise DeployError(f"This node has not caught up with the primary within {CATCH_UP_TIMEOUT:g} s.")
 
 
 def sizes() -> dict[str, tuple[int, int]]:

@@ -20,6 +20,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.health.disk import formatted_size, wanted_space
 from litefs_django.system.atomic_file import sync, write_atomically
+from litefs_django.system.system_calls import exchange_files
 
 _MAX_SIZE = 1 / 10  # of the disk, for one copy; a restore needs seven times as much
 _BUDGET = 1 / 5  # of the disk; beyond it, only the newest copy of each kind stays
@@ -32,7 +33,6 @@ class CopyStore:
     def __init__(self) -> None:
         self._path = layout.COPIES
         self.incomplete = self._path / ".incomplete"  # the files of the next copy
-        self._pending = self._path / ".pending"
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -40,7 +40,8 @@ class CopyStore:
         self._path.mkdir(mode=0o700, exist_ok=True)
         with (self._path / ".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            shutil.rmtree(self._pending, ignore_errors=True)
+            # The program of format 11 leaves a copy here after a refused deploy.
+            shutil.rmtree(self._path / ".pending", ignore_errors=True)
             shutil.rmtree(self.incomplete, ignore_errors=True)
             try:
                 yield
@@ -85,11 +86,16 @@ class CopyStore:
         self.prune()
         return copy
 
-    def add_pending(self, kind: str, second: int, txids: Mapping[str, int]) -> KeptCopy:
-        """Like `add`, but the copy appears only with `confirm_copy` in machine.sh."""
-        copy = self._seal(kind, second, txids)
-        self._pending.mkdir()
-        self.incomplete.rename(self._pending / copy.name)
+    def replace(self, old: KeptCopy, second: int, txids: Mapping[str, int]) -> KeptCopy:
+        """Like `add`, but the copy takes the place of `old`. At each moment, one of the two is there."""
+        copy = self._seal(old.kind, second, txids)
+        if copy.name == old.name:
+            exchange_files(self.incomplete, self._path / old.name)
+            sync(self._path)
+        else:
+            self.incomplete.rename(self._path / copy.name)
+            sync(self._path)
+            self._delete(old)
         return copy
 
     def _seal(self, kind: str, second: int, txids: Mapping[str, int]) -> KeptCopy:

@@ -11,7 +11,9 @@ from pathlib import Path
 from django.core.management import call_command
 from django.db import DatabaseError
 
+from litefs_django import node
 from litefs_django.conf import site_conf
+from litefs_django.data import copying
 from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY
@@ -22,7 +24,8 @@ from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.directories import database
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.litefs.positions import Position
-from litefs_django.litefs.transaction_files import ltx_files, read_header
+from litefs_django.litefs.transaction_files import apply_transactions, checksum_before, ltx_files, read_header
+from litefs_django.litefs.wal import leave_wal_mode
 from litefs_django.system.errors import LiteFSError
 from litefs_django.system.formatting import as_sentence
 from litefs_django.system.paths import exists
@@ -42,11 +45,53 @@ def keep_daily() -> str:
         return store.add(DAILY, second, txids).name
 
 
-def prepare_copy() -> str:
-    """Copy the databases in DATABASES. Return the name of the copy, which counts once the deploy has confirmed it."""
+def keep_before_migration() -> dict[str, object]:
+    """Copy the databases in DATABASES. Return the copy's `name`, and the file names of its `databases`."""
     with _open_store() as store:
         second, txids = _export(store, _read_sizes(copies.names().values()))
-        return store.add_pending(BEFORE_MIGRATION, second, txids).name
+        copy = store.add(BEFORE_MIGRATION, second, txids)
+        return {"name": copy.name, "databases": list(copy.files)}
+
+
+def advance_copy(name: str, second: int, positions: Mapping[str, str]) -> str:
+    """Replace a copy by one at these later positions, which the databases had in `second`. Return its name.
+
+    The databases may have changed since: LiteFS's transaction files have the pages.
+    """
+    with _open_store() as store:
+        old = store.find(name)
+        if old is None:
+            raise DeployError(f"The copy {name} is missing.")
+        ends = {file: Position.parse(positions[file]) for file in old.files}
+        store.make_room(old.size)
+        store.incomplete.mkdir(mode=0o700)
+        store.extract(old, store.incomplete)
+        for file, end in ends.items():
+            path = store.incomplete / file
+            path.chmod(0o600)
+            if end.txid != old.files[file].txid:
+                _advance(path, old.files[file].txid, end)
+        return store.replace(old, second, {file: end.txid for file, end in ends.items()}).name
+
+
+def _advance(path: Path, txid: int, end: Position) -> None:
+    """Write the transactions from after `txid` to `end` into the copy of a database, and check it."""
+    settings = site_conf.read()
+    source = copying.find_database(str(settings.mount_path / path.name))
+    if not node.wait_for(end, copies.CATCH_UP_TIMEOUT, source.alias):
+        raise DeployError(f"This node has not caught up with the primary within {copies.CATCH_UP_TIMEOUT:g} s.")
+    files = ltx_files(settings.data_path, path.name)
+    following = files.beginning(txid + 1)
+    # The copy has only confirmed transactions, which each later primary continues. So its TXID identifies it.
+    begin = None if following is None else Position(txid, checksum_before(following))
+    if begin is None or apply_transactions(files, path, begin, end) != end:
+        raise DeployError(
+            f'LiteFS no longer has the transactions since the copy. It keeps them for LITEFS["RETENTION"], '
+            f"{settings.retention:g} seconds."
+        )
+    leave_wal_mode(path)
+    with copying.open_like_site(source, path) as (cursor, schema):
+        copying.check_integrity(cursor, f"The copy of {path.name}", schema)
 
 
 def keep_before_restore(databases: list[str]) -> int:

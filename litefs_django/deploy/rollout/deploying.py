@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy.common.site import Site
@@ -19,7 +18,7 @@ from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
-from litefs_django.deploy.rollout.keeping_copy import rehearse_with_copy
+from litefs_django.deploy.rollout.keeping_copy import MigrationCopy
 from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, check_uploads, move_uploads, without_page
 from litefs_django.deploy.rollout.rollback import FailedDeploy, roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
@@ -249,33 +248,40 @@ class Rollout:
         migrations = None
         if self._current and switch.is_needed and trial.needs_rehearsal:
             tried = without_page(self.release) if moves_uploads else self.release
-            rehearsal = partial(rehearse, cluster, self.console, tried, keeps_serving=self.choices.keep_serving)
-            migrations = rehearse_with_copy(
-                cluster, self.console, self.release, rehearsal, has_backup=bool(self.backup)
-            )
+            migrations = rehearse(cluster, self.console, tried, keeps_serving=self.choices.keep_serving)
+        copy = MigrationCopy(cluster, self.console, self.release)
+        if migrations is not None:
+            copy.make(is_optional=bool(self.backup) or migrations.are_additions)
+
+        def mark_and_move() -> None:
+            copy.mark()
+            move_uploads(cluster, self.console, self.release)
+
         try:
             switch.begin()
             if moves_uploads:
-                move = partial(move_uploads, cluster, self.console, self.release)
-                switch.together("Moving the uploads and switching, while requests wait", move)
+                switch.together("Moving the uploads and switching, while requests wait", mark_and_move)
             else:
-                self._switch(switch, migrations, trial)
+                self._switch(switch, migrations, trial, copy)
             switch.complete(cluster.machines)
         except NotServing as error:
             failed = FailedDeploy(running, migrations.names if migrations else [])
             failure = roll_back_failure(cluster, self.console, self.archive.parent, error, failed)
             if moves_uploads and self._current and not self._is_upgrade:
                 failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
+            copy.complete()
             raise failure from error
+        copy.complete()
 
-    def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial) -> None:
+    def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial, copy: MigrationCopy) -> None:
         """Switch all machines at once if the old release must not write meanwhile, and otherwise one by one."""
         if not self._current:
             switch.together("Migrating, and starting the servers")
         elif migrations is not None and migrations.needs_hold:
             self.cluster.wait_until_healthy(self.cluster.running)
-            switch.together("Migrating and switching, while requests wait", aliases=migrations.aliases)
+            switch.together("Migrating and switching, while requests wait", copy.mark, aliases=migrations.aliases)
         elif switch.is_needed:
+            copy.mark()
             switch.one_by_one(primary_first=migrations is not None, migrated=trial.migrated)
         else:
             switch.verify()

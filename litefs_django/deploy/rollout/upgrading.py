@@ -77,7 +77,7 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
         except DeployError as error:
             warn_of_missing_copy(console, str(error), is_harmless=has_backup or rehearsal.are_additions)
         else:
-            note_copy(console, primary, name)
+            note_copy(console, [primary], name)
 
 
 def stop_all(cluster: Cluster, console: Console, release: Release) -> None:

@@ -356,15 +356,15 @@ def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: 
 
 
 # The settings of these nodes do not list their peers.
-KEEP = """
+KEEPING = """
 import pathlib
 from litefs_django.cluster.peers import peers
 from litefs_django.deploy.on_machine import keeping
 peers.Peers.client = lambda self, name: peers.LiteFSClient({url!r}, 30)
 keeping.layout.COPIES = pathlib.Path({directory!r})
 keeping.layout.SPARE_SPACE = 0
-print(keeping.keep_daily())
 """
+KEEP = KEEPING + "print(keeping.keep_daily())"
 
 
 @pytest.mark.slow
@@ -408,3 +408,32 @@ def test_a_replica_keeps_the_last_write_of_the_primary(filled: Cluster, out: Pat
     )
     name = run_python(filled.replica, code).strip()
     assert names_in(out / name / DATABASE) == ["a", "b", "late"]
+
+
+ADVANCE = """
+import sqlite3
+from litefs_django.deploy.errors import DeployError
+primary = sqlite3.connect({primary!r}, isolation_level=None)
+copy = keeping.keep_before_migration()
+primary.execute("INSERT INTO t (name) VALUES (?)", ["late" * 5000])
+primary.execute("UPDATE t SET name = 'late' WHERE name LIKE 'late%'")
+positions = dict.fromkeys(copy["databases"], pathlib.Path({primary!r} + "-pos").read_text().strip())
+primary.execute("DELETE FROM t")
+primary.close()
+try:
+    keeping.advance_copy(copy["name"], 1, {{name: text[:17] + "8" * 16 for name, text in positions.items()}})
+except DeployError:
+    print(keeping.advance_copy(copy["name"], 2, positions))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_kept_copy_gets_the_writes_up_to_a_position(filled: Cluster, out: Path, index: int) -> None:
+    """A position of another history is refused, and leaves the copy as it is."""
+    code = KEEPING.format(directory=str(out), url=filled.primary.litefs_url)
+    name = run_python(filled.nodes[index], code + ADVANCE.format(primary=str(filled.primary.database()))).strip()
+    assert files(out) == [".lock", "1970-01-01T000002Z-before-migration"]
+    assert files(out / name) == [".manifest.json", DATABASE]
+    assert names_in(out / name / DATABASE) == ["a", "b", "late"]
+    assert (out / name / DATABASE).stat().st_mode & 0o777 == 0o600

@@ -40,7 +40,10 @@ def test_restores_without_a_backup(project: Project, machines: Machines) -> None
     request(machines, 1, text="before the migration")
     assert "--accept-data-loss" in project.deploy("--noinput", code=1)
     assert "before-migration" not in project.deploy("restore")
-    (before_migration,) = re.findall(r"litefs_deploy restore (\S+)`", project.deploy(*APPROVAL))
+    output = project.deploy(*APPROVAL)
+    assert "may lack the last writes" not in output
+    (before_migration,) = re.findall(r"litefs_deploy restore (\S+)`", output)
+    assert sum(before_migration in machines.run(number, f"ls {COPIES}") for number in (1, 2, 3)) == 2
     request(machines, 1, text="after the migration")
     assert {daily, before_migration} <= set(project.deploy("restore").split())
 

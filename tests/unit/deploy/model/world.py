@@ -26,7 +26,7 @@ WITH_READS = {"B", "Z"}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public"}
 _UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
-_UNNOTICED |= {"confirm_copy", "receive_copy"}
+_UNNOTICED |= {"receive_copy"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
 _TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
@@ -306,6 +306,8 @@ class World:
                 return json.dumps(self.status(name))
         constants = {"systemctl": "active", "free_space": "9" * 12}
         constants["date"] = str(self.position)  # each write takes a second
+        moment = f"{self.position}\n{self.position:016x}/{0:016x}"
+        constants["moment_of_primary"] = moment if name == self.primary else ""
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
@@ -409,8 +411,6 @@ class World:
                 disk.hosts, disk.retired = arguments[1].replace("\n", " "), "".join(arguments[2:])
             case "move_data" if self.primary in ("", name) and not any(map(self.runs, set(self.names) - {name})):
                 self.wrongs.add("the only running copy of the data is moved aside")
-            case "confirm_copy":
-                disk.copies.add(kept_copy(BEFORE_MIGRATION, self.position).as_json())
             case "receive_copy":
                 disk.copies |= {it for other in self.disks.values() for it in other.copies if _name(it) == arguments[0]}
             case "needs_update":
@@ -470,6 +470,8 @@ class World:
             return f"{RESULT}{json.dumps(not migrations)}"
         if command[-1].startswith("--task="):
             assert isinstance(data, bytes)
+            if task in ("keep_before_migration", "advance_copy"):
+                return RESULT + json.dumps(self.keep_before_migration(self.disks[name], **json.loads(data)))
             return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data)))}"
         if "litefs_promote" in command and name in self.candidates():
             self.primary = name
@@ -521,7 +523,6 @@ class World:
             "keep_before_restore": self.position,
             "keep_exported": kept_copy(BEFORE_MIGRATION, self.position).name,
             "known_migrations": migrations,
-            "prepare_copy": kept_copy(BEFORE_MIGRATION, self.position).name,
             "plan_way_back": {"names": later, "obstacles": [], "own_code": [it for it in later if it == "python"]},
             "rehearse": {"flaws": {}, "names": pending, **costs},
             "read_state": {"applied": {"default": [[it] for it in self.applied]}, "has_backup": True} | _TIME_ZONE,
@@ -537,6 +538,12 @@ class World:
                 "has_later_migrations": set(self.applied) - set(migrations) > set(),
             },
         }.get(task)
+
+    def keep_before_migration(self, disk: Disk, name: str = "", second: int = 0, positions: object = None) -> object:
+        """Add a copy, or replace the one with this name."""
+        copy = kept_copy(BEFORE_MIGRATION, second or self.position)
+        disk.copies = {it for it in disk.copies if _name(it) != name} | {copy.as_json()}
+        return copy.name if name else {"name": copy.name, "databases": list(copy.files)}
 
     def import_restored(self, name: str, file: str) -> None:
         self.write(name, f"import {file}")

@@ -37,13 +37,13 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 pytestmark = pytest.mark.usefixtures("disk")
 
 
-def add(second: int, size: int = 1, kind: str = DAILY, *, is_pending: bool = False) -> KeptCopy:
+def add(second: int, size: int = 1, kind: str = DAILY) -> KeptCopy:
     store = CopyStore()
     with store.locked():
         store.make_room(size)
         store.incomplete.mkdir()
         (store.incomplete / "db").write_bytes(b"x" * size)
-        return (store.add_pending if is_pending else store.add)(kind, second, {"db": 1})
+        return store.add(kind, second, {"db": 1})
 
 
 def seconds() -> list[int]:
@@ -99,8 +99,21 @@ def test_an_unfinished_restore_keeps_its_source() -> None:
     assert seconds() == [0, 2]
 
 
-def test_only_a_complete_and_confirmed_copy_counts() -> None:
-    add(0, is_pending=True)
+@pytest.mark.parametrize("second", [6, 7])
+def test_a_copy_replaces_another_and_displaces_none(second: int) -> None:
+    *_, old = (add(earlier) for earlier in range(7))
+    store = CopyStore()
+    with store.locked():
+        store.incomplete.mkdir()
+        (store.incomplete / "db").write_text("later")
+        copy = store.replace(old, second, {"db": 2})
+    assert seconds() == [*range(6), second]
+    assert store.find(copy.name) == copy
+    assert (layout.COPIES / copy.name / "db").read_text() == "later"
+
+
+def test_only_a_complete_copy_counts() -> None:
+    (layout.COPIES / ".pending").mkdir(parents=True)
     CopyStore().incomplete.mkdir()
     assert seconds() == []
     copy = add(1)
