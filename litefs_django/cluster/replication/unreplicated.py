@@ -221,7 +221,7 @@ def is_unacknowledged(saved: Path) -> bool:
 def set_aside(data_path: Path, databases: Collection[str]) -> list[UnreplicatedTransactions]:
     """Move the unacknowledged transactions away, and return them. Call this after `delete_replicated`. Raise OSError.
 
-    This needs no sync: a file that a power cut moves back is only compared again.
+    The move needs no sync: a file that a power cut moves back is only compared again.
     """
     files = [file for name in databases for file in _saved_files(data_path, name) if is_unacknowledged(file)]
     found = [_summary(history) for history in _histories(files)]
