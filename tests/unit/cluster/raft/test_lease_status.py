@@ -47,7 +47,8 @@ def test_format_has_not_changed() -> None:
     status = LeaseStatus.read(FIRST)
     assert status is not None
     assert (status.holder, status.state.grants, status.in_sync) == ("web1", 1, None)
-    state = {**FIRST["state"], "in_sync": asdict(InSync())}
+    starts = [start | {"is_synchronous": False, "has_all_acknowledged": False} for start in FIRST["state"]["starts"]]
+    state = {**FIRST["state"], "in_sync": asdict(InSync()), "starts": starts}
     expected = {**FIRST, "state": state, "in_sync": None, "refusal": "", "has_old_data": False}
     expected["layout"] = {"distances": {}, "priorities": {}, "members": [], "candidates": []}
     assert json.dumps(asdict(status), sort_keys=True) == json.dumps(expected, sort_keys=True)
