@@ -262,7 +262,7 @@ class UnreplicatedSaver:
         try:
             await self._on_disk(unreplicated.delete_replicated, self._data_path, copies)
             for harmless in await self._on_disk(unreplicated.set_aside, self._data_path, copies):
-                logger.info("Never acknowledged, and not in the cluster: %s. Nothing is lost.", harmless)
+                logger.info("Never acknowledged, and not in the cluster: %s", harmless)
             # These two calls stay in the event loop, although they use the disk. A new grant cancels this task, but
             # not a thread, which could then delete a file that the new grant needs.
             self._own_start.unlink(missing_ok=True)
