@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
 from litefs_django.backup.records import BackupManifest
-from litefs_django.cluster.peers.peers import Peers
-from litefs_django.system.threads import call_for_each
-
-_TIMEOUT = 1.0  # seconds
+from litefs_django.cluster.raft.links.cluster_token import read_primary_token
+from litefs_django.litefs.api import LiteFSClient
+from litefs_django.system.errors import LiteFSApiError
 
 
 @dataclass(slots=True, kw_only=True)
 class ClusterMemory:
-    """This process's knowledge of its cluster. LiteFS chooses a random id at each start (store.go, NewStore).
+    """This process's knowledge of its cluster.
 
-    - `own_ids`: the ids of this node's LiteFS since this process started; `own_id`: the last one
-    - `has_followed`: True if this node has followed a primary since then; `primary`: the present one
+    - `has_followed`: True if this node has followed a primary since this process started; `primary`: the present one
     - `has_peers`: True if other nodes can become the primary
     - `ended`: the tokens of owners that this process has watched until they counted as gone
     - the other fields: this node's values for BackupManifest
@@ -31,48 +30,38 @@ class ClusterMemory:
     site: tuple[str, ...] = ()
     cluster: str | None = None
     token: str = field(default_factory=partial(token_hex, 8))
-    nodes: dict[str, str] = field(default_factory=dict)
-    own_ids: set[str] = field(default_factory=set)
-    own_id: str = ""
+    cluster_token: str = ""
     has_followed: bool = False
     primary: str | None = None
     has_peers: bool = False
     ended: set[str] = field(default_factory=set)
 
-    def ran_beside_owner(self, manifest: BackupManifest) -> bool:
-        """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
-        if manifest.token == self.token:
-            return True
-        return not self.own_ids.isdisjoint(manifest.nodes.values())
+    def is_successor(self, manifest: BackupManifest) -> bool:
+        """Return True if this process is the owner, or if the owner's cluster has elected it without ever stopping."""
+        return manifest.token == self.token or self.has_cluster_token(manifest.cluster_token)
+
+    def has_cluster_token(self, token: str) -> bool:
+        """Return True if this is the token of the running cluster. An unknown token proves nothing."""
+        return bool(token) and token == self.cluster_token
 
     def is_other_cluster(self, manifest: BackupManifest) -> bool:
         """Return True if the owner's cluster id differs from this node's. An unknown id proves nothing."""
         return None not in (manifest.cluster, self.cluster) and manifest.cluster != self.cluster
 
-    def update(self, peers: Peers) -> None:
-        """Ask this node's LiteFS and, on the primary, those of the others."""
-        own = peers.find_info(self.name, _TIMEOUT)
-        self.primary = None if own is None or own.is_primary else own.primary
-        if own is None or not own.node_id:
-            return
-        self.cluster = own.cluster_id
-        self.own_ids.add(own.node_id)
-        self.own_id = own.node_id
-        if not own.is_primary and own.primary:
-            self.has_followed = True
-        if own.is_primary:
-            others = [name for name in peers.urls if name != self.name]
-            found = call_for_each(others, partial(peers.find_info, timeout=_TIMEOUT), _TIMEOUT)
-            ids = {name: info.node_id for name, info in found.items() if info is not None and info.node_id}
-            self.nodes = self.nodes | ids | {self.name: own.node_id}
+    def read_cluster_token(self, run_path: Path) -> None:
+        """Read the token that the lease process has published. Keep the last one if the file was removed."""
+        self.cluster_token = read_primary_token(run_path) or self.cluster_token
 
-    def primary_id(self, peers: Peers) -> str | None:
-        """Return the id of the LiteFS that this node follows, or None."""
-        name = self.primary
-        info = peers.find_info(name, _TIMEOUT) if name and name in peers.urls else None
-        if info is None or not info.is_primary or info.cluster_id != self.cluster:
-            return None
-        return info.node_id or None
+    def update(self, litefs: LiteFSClient) -> None:
+        """Ask this node's LiteFS for its cluster and its primary."""
+        info = None
+        with suppress(LiteFSApiError):  # LiteFS is starting, or has stopped
+            info = litefs.info()
+        self.primary = None if info is None or info.is_primary else info.primary
+        if info is not None:
+            self.cluster = info.cluster_id
+        if self.primary is not None:
+            self.has_followed = True
 
 
 def place_of(data_path: Path) -> str:

@@ -126,12 +126,13 @@ class Job:
             self._running = self._storing.submit(self._step)
         return self._running
 
-    def answer_takeover_request(self, primary_id: Callable[[], str | None]) -> None:
+    def answer_takeover_request(self) -> None:
         """Call this on a replica. It uses the storage only until another node has taken over. Raise BackupError."""
         memory = self._record.memory
         if (memory.token or memory.next_token) and memory != self._superseded:
             store = BackupStore(self._url, mkdir=False)
-            is_own_manifest = answer_takeover_request(store, memory, primary_id)
+            self._cluster.read_cluster_token(self._config.run_path)
+            is_own_manifest = answer_takeover_request(store, memory, self._cluster)
             if not is_own_manifest:
                 self._superseded = memory
 
@@ -142,7 +143,7 @@ class Job:
         ownership = self._ownership
         if ownership is not None:
             until = self._primary_until
-            if not self._config.others:
+            if not self._config.has_peers:
                 # No other node can become the primary, so no transaction follows in this second.
                 until = (int(time.time()) + 1) * SECOND - 1
             ownership.backup.finish(until)
@@ -169,8 +170,7 @@ class Job:
             is_heartbeat_due = time.monotonic() > self._ended_at + _DELETED_INTERVAL
         if is_heartbeat_due or status.error or backup.needs_snapshot or manifest.end is None:
             return False
-        is_recorded = (manifest.nodes, manifest.proved_at) == (self._cluster.nodes, status.proved_at)
-        if is_recorded and manifest.end.last == status.stored == backup.last_txid:
+        if manifest.proved_at == status.proved_at and manifest.end.last == status.stored == backup.last_txid:
             with suppress(OSError):  # the step reports it
                 return not exists(self._ltx / file_name(backup.last_txid + 1))
         return False
@@ -236,8 +236,6 @@ class Job:
         backup = self._ownership.backup
         owner = backup.owner
         is_complete = backup.store_new(second)
-        if self._cluster.nodes != owner.manifest.nodes:
-            owner.update(nodes=self._cluster.nodes)
 
         error = self._ownership.maintenance_error()
         if owner.rival is not None:
@@ -268,8 +266,9 @@ class Job:
         if self._successor is None:
             store = BackupStore(self._url, mkdir=not self._record.has_written)
             self._successor = Successor(store, self._ltx, self._cluster, self._record)
-        if self._leader is None or self._cluster.cluster is None:  # hundreds of jobs must not all ask each node
+        if self._leader is None or self._cluster.cluster is None:  # hundreds of jobs must not all ask LiteFS
             self._shared.update_cluster()
+        self._cluster.read_cluster_token(config.run_path)
         backup = self._successor.take_over(self._replica_at)
         if self._leader is None:  # an added database may be deleted, and then has no regular heartbeat
             self._cluster.ended |= self._successor.safeguards.silent_owners

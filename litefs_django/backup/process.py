@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 import time
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
@@ -18,14 +19,13 @@ from litefs_django.backup.cluster_memory import ClusterMemory, place_of
 from litefs_django.backup.job import Job, Role, Shared
 from litefs_django.backup.process_config import BackupConfig
 from litefs_django.backup.status_file import StatusFile
-from litefs_django.cluster.peers.peers import Peers
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.conf.validators import database_name_problem
 from litefs_django.ipc.log_format import LevelFormatter
 from litefs_django.ipc.node_file import NodeFile
+from litefs_django.litefs.api import LiteFSClient
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.errors import LiteFSError, MountError
-from litefs_django.system.processes import add_niceness
 from litefs_django.system.system_calls import limit_free_memory
 from litefs_django.system.threads import Loop, run_in_thread
 
@@ -33,12 +33,12 @@ logger = logging.getLogger("litefs_django.backup")
 
 _LAST_COMMIT = 0.02  # seconds in which a commit of the second before becomes visible
 _STEP_TIME = 0.5  # seconds for which the status file waits for the steps
-_CLUSTER_INTERVAL = 2.0  # seconds between two looks at the other nodes
+_CLUSTER_INTERVAL = 2.0  # seconds between two looks at LiteFS's state, and at takeover requests
+_LITEFS_TIMEOUT = 1.0  # seconds
 # For all added databases together.
 _STORING_THREADS = 32
 _MAINTENANCE_THREADS = 8
 _LAST_UPLOAD = 10  # seconds after SIGTERM
-_NICENESS = 10  # LiteFS and the application run first
 
 
 def run(config: BackupConfig) -> int:
@@ -46,7 +46,6 @@ def run(config: BackupConfig) -> int:
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(LevelFormatter("%(message)s"))
     logging.basicConfig(handlers=[handler], level=logging.INFO)
-    add_niceness(_NICENESS)
     limit_free_memory()
     with suppress(ValueError, OSError):  # each database has its own connections to the storage
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -63,12 +62,12 @@ def run(config: BackupConfig) -> int:
     if variable := endpoint_variable(config.url):
         logger.warning('LITEFS["BACKUP"] has no endpoint, so the backup goes to %s=%s', variable, os.environ[variable])
     place = place_of(config.data_path)
-    cluster = ClusterMemory(name=config.name, site=config.databases, place=place, has_peers=bool(config.others))
-    peers = Peers({**config.others, config.name: config.litefs_url}, config.identity, idle={})
-    Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
-    jobs = _Jobs(config, cluster, peers, stop)
+    cluster = ClusterMemory(name=config.name, site=config.databases, place=place, has_peers=config.has_peers)
+    litefs = LiteFSClient(config.litefs_url, _LITEFS_TIMEOUT, idle=deque())
+    Loop("backup-cluster", partial(cluster.update, litefs), _CLUSTER_INTERVAL).start().wake()
+    jobs = _Jobs(config, cluster, litefs, stop)
     if cluster.has_peers:
-        Loop("backup-consent", partial(jobs.answer_takeover_requests, peers), _CLUSTER_INTERVAL).start()
+        Loop("backup-consent", jobs.answer_takeover_requests, _CLUSTER_INTERVAL).start()
     thread = threading.Thread(target=jobs.run)
     thread.start()
     thread.join()
@@ -92,12 +91,14 @@ def _own_threads() -> tuple[ThreadPoolExecutor, ThreadPoolExecutor]:
 class _Jobs:
     """Advances a job for each database at the beginning of each second."""
 
-    def __init__(self, config: BackupConfig, cluster: ClusterMemory, peers: Peers, stop: threading.Event) -> None:
+    def __init__(
+        self, config: BackupConfig, cluster: ClusterMemory, litefs: LiteFSClient, stop: threading.Event
+    ) -> None:
         self._config = config
         self._mount = LiteFSMount(config.mount_path)
         self._node_file = NodeFile(config.run_path)
         self._status = StatusFile(config.run_path)
-        self._shared = Shared(config, cluster, self._status, stop, self._find_role, partial(cluster.update, peers))
+        self._shared = Shared(config, cluster, self._status, stop, self._find_role, partial(cluster.update, litefs))
         self._threads = ThreadPoolExecutor(_STORING_THREADS), ThreadPoolExecutor(_MAINTENANCE_THREADS)
         self._jobs = self._shared.jobs
         for name in config.databases:
@@ -117,12 +118,12 @@ class _Jobs:
             with suppress(LiteFSError, OSError):  # the next owner stores what is left
                 finishing.result()
 
-    def answer_takeover_requests(self, peers: Peers) -> None:
+    def answer_takeover_requests(self) -> None:
         cluster = self._shared.cluster
         for job in list(self._jobs.values()):
             if cluster.primary is not None and not self._shared.stop.is_set():
                 with suppress(LiteFSError):  # the primary reports a storage that fails
-                    job.answer_takeover_request(partial(cluster.primary_id, peers))
+                    job.answer_takeover_request()
 
     def _add_jobs(self) -> None:
         for name in os.listdir(self._config.data_path / "dbs"):

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from litefs_django.system.json_records import ConfigFile
-from litefs_django.system.mutual_tls import Identity
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +14,7 @@ class BackupConfig(ConfigFile):
 
     - `url`, `keep`: BACKUP and BACKUP_KEEP (in seconds)
     - `litefs_url`: URL of this node's LiteFS
-    - `others`, `identity`: the other nodes that can become the primary (Peers)
+    - `has_peers`: True if other nodes can become the primary
     """
 
     name: str
@@ -27,5 +25,4 @@ class BackupConfig(ConfigFile):
     data_path: Path
     run_path: Path
     litefs_url: str
-    others: Mapping[str, str]
-    identity: Identity | None = None
+    has_peers: bool = True

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 from litefs_django.backup.errors import BackupError, DamagedBackup
@@ -57,7 +57,7 @@ class BackupManifest:
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
     - `term`: its epoch, which grows with each takeover; this name is stored
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
-    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node
+    - `cluster_token`: the same for all primaries of a cluster, until all its nodes have stopped
     - `place`: identifies its DATA_PATH until the machine restarts
     - `site`: the databases in its settings, which tell two sites with one URL apart
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
@@ -74,7 +74,7 @@ class BackupManifest:
     start: HistoryStart | None = None
     end: End | None = None
     takeovers: tuple[Takeover, ...] = ()
-    nodes: Mapping[str, str] = field(default_factory=dict)
+    cluster_token: str = ""
     place: str = ""
     site: Sequence[str] = ()
     written_at: float | None = None
@@ -86,14 +86,14 @@ class BackupManifest:
 class TakeoverRequest:
     """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`.
 
-    - `litefs_id`: the id of its LiteFS, if it asks the owner's node for approval
+    - `cluster_token`: that of its cluster, if it asks the owner's node for approval
     - `consent`: that node's approval, the last TXID that the owner can have stored according to its disk
     """
 
     node: str
     against: str
     at: float
-    litefs_id: str = ""
+    cluster_token: str = ""
     consent: int | None = None
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import NoReturn
@@ -82,7 +81,7 @@ class Safeguards:
             return
         if manifest is None:
             self._refuse(None, memory.refusal)
-        if self._cluster.ran_beside_owner(manifest):
+        if self._cluster.is_successor(manifest):
             return
         if not memory.needs_consent:
             self._refuse(manifest, memory.refusal)
@@ -102,7 +101,7 @@ class Safeguards:
             self._check_without_owner(found, has_permit=permit is not None)
             return
         # A failover: the election has chosen this node's data, and has ended the owner's role.
-        if self._cluster.ran_beside_owner(manifest):
+        if self._cluster.is_successor(manifest):
             return
         # With a permit, the data comes from this backup, perhaps from an earlier moment, into a new cluster.
         if permit is None:
@@ -153,8 +152,8 @@ class Safeguards:
         txid = self._record.memory.last_of(manifest.token)
         if txid is None:  # the owner ran on another disk
             request = read_takeover_request(self._store)
-            # An answer to another LiteFS does not show that the owner's disk is in this cluster.
-            if request is not None and request.consent is not None and request.litefs_id in self._cluster.own_ids:
+            # An answer to a copy of the cluster does not show that the owner's disk is in this one.
+            if request and request.consent is not None and self._cluster.has_cluster_token(request.cluster_token):
                 self._approvals[request.against] = request.consent
             txid = self._approvals.get(manifest.token)
         if txid is None:
@@ -205,15 +204,15 @@ class Safeguards:
         """Write the takeover request, at most once in each HEARTBEAT. The owner reads it at that interval."""
         if time.monotonic() < self._requested_at + HEARTBEAT:
             return
-        litefs_id = self._cluster.own_id if needs_approval else ""
+        cluster_token = self._cluster.cluster_token if needs_approval else ""
         with suppress(BackupError):  # the refusal holds without a request, and the next one tries again
-            request = TakeoverRequest(self._cluster.name, manifest.token, time.time(), litefs_id)
+            request = TakeoverRequest(self._cluster.name, manifest.token, time.time(), cluster_token)
             write_takeover_request(self._store, request)
             self._requested_at = time.monotonic()
 
 
-def answer_takeover_request(store: BackupStore, memory: Memory, primary_id: Callable[[], str | None]) -> bool:
-    """Answer the request of the LiteFS that this node follows. Raise BackupError.
+def answer_takeover_request(store: BackupStore, memory: Memory, cluster: ClusterMemory) -> bool:
+    """Answer the request of the primary that this node follows. Raise BackupError.
 
     Return False if the manifest is another node's.
     """
@@ -222,7 +221,9 @@ def answer_takeover_request(store: BackupStore, memory: Memory, primary_id: Call
     if manifest is None or last is None:
         return False
     request = read_takeover_request(store)
-    if request and request.against == manifest.token and request.consent is None and request.litefs_id == primary_id():
+    if request is None or request.against != manifest.token:
+        return True
+    if request.consent is None and cluster.has_cluster_token(request.cluster_token):
         write_takeover_request(store, replace(request, consent=last))
     return True
 

@@ -138,7 +138,7 @@ class Successor:
             proved_at=former.proved_at,
             proved=former.proved,
             term=max(epochs) + 1,
-            nodes=cluster.nodes,
+            cluster_token=cluster.cluster_token,
             place=cluster.place,
             site=cluster.site,
             unfinished_at=former.uploading_at or former.unfinished_at,

@@ -12,7 +12,6 @@ import pytest
 from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.litestream_format import SECOND
 from litefs_django.backup.plan import plan
-from litefs_django.backup.records import read_manifest
 from litefs_django.backup.store import BackupStore
 from litefs_django.health.status.collecting import cluster_status
 from litefs_django.litefs.transaction_files import LtxFiles, checksum, checksum_before
@@ -63,9 +62,6 @@ def test_the_next_primary_continues_a_backup_that_has_them(start_cluster: MakeCl
     add_names(old, "a")
     cluster.wait_equal()
     wait_until_stored(old)
-    old.wait_for(
-        lambda: (manifest := read_manifest(store)) and len(manifest.nodes or ()) == 3, "the manifest names all nodes"
-    )
     old.wait_for(lambda: len(in_sync(old)) == 3, "all nodes are in sync")
     with ExitStack() as stack:
         for node in replicas:  # a reader keeps LiteFS from applying transactions

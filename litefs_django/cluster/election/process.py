@@ -24,6 +24,7 @@ from litefs_django.cluster.election.pause_guard import PauseGuard
 from litefs_django.cluster.election.process_config import LeaseProcessConfig
 from litefs_django.cluster.peers.control import NAME as CONTROL
 from litefs_django.cluster.raft.in_sync_tracker import InSyncTracker
+from litefs_django.cluster.raft.links.cluster_token import TokenKeeper
 from litefs_django.cluster.raft.local_member import LocalMember
 from litefs_django.cluster.raft.proposals import hand_over_leadership
 from litefs_django.cluster.replication import last_transactions
@@ -102,6 +103,8 @@ class _LeaseProcess:
             priority=config.priority,
             fixed_primary=config.fixed_primary,
         )
+        self._token = TokenKeeper(config.run_path)
+        self._member.tell(cluster_token=self._token.current)
         self._following = Following(config, self._member, self._node_file)
         spool = Spool(config.directory)
 
@@ -272,11 +275,27 @@ class _LeaseProcess:
         if self._lock_need is not None:
             self._lock_need.update()
         self._following.on_change()
+        if self._lease.local_lease is None:
+            self._learn_token()
+
+    def _learn_token(self) -> None:
+        """Take the cluster token from the other nodes. A primary keeps its own."""
+        peers = self._member.peers
+        primary = peers.get(self._member.holder or "")
+        # The state still names a holder that has restarted, and a hello may be from before the grant.
+        if primary is not None and primary.lease_left and primary.cluster_token is not None:
+            self._token.follow(primary.cluster_token)
+        else:
+            self._token.merge(hello.cluster_token for hello in peers.values() if hello.cluster_token is not None)
+        self._member.tell(cluster_token=self._token.current)
 
     def _on_grant(self, grant: int) -> None:
         if grant and self._last_grant not in (0, grant):
             # The hello may still name the successor of an earlier grant, which would cancel its reads (lock_need.py).
             self._member.tell(successor="")
+        if grant and grant != self._last_grant:
+            self._token.lead(self._member.term, self._member.member_list, self._member.state.in_sync)
+            self._member.tell(cluster_token=self._token.current)
         self._last_grant = grant or self._last_grant
         if self._events is not None:
             self._events.set_primary(grant != 0)

@@ -44,7 +44,7 @@ _FILES = {
         re.compile(
             r"\..+|.+_lock|.+\.writes|backup\.json|backup_status|bin|control|forwarded|lease(\.json)?|metrics|node"
             r"|(alerts-config|health-settings|lease-options)\.json|(litefs|replica)\.yml|overload|readers|received"
-            r"|outcomes|secret-keys\.json|signals|tmp|unfinished_requests|worker-[0-9a-f]+|lost\+found"
+            r"|cluster_token|outcomes|secret-keys\.json|signals|tmp|unfinished_requests|worker-[0-9a-f]+|lost\+found"
         ),
     ),
 }

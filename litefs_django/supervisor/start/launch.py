@@ -19,6 +19,7 @@ from litefs_django.cluster.peers.applications import https_identity
 from litefs_django.cluster.peers.certificates import issue
 from litefs_django.cluster.peers.control import ProgressCallback
 from litefs_django.cluster.peers.peers import peers_from_settings
+from litefs_django.cluster.raft.links.cluster_token import forget_token
 from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django.conf.changed_settings import as_text
 from litefs_django.conf.directories import real_mount_path
@@ -189,6 +190,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         check_unlisted(settings)
     elif not is_bootstrap and not settings.has_fixed_primary:
         check_members(cluster, peers, RaftFile(settings.data_path / RAFT_DIRECTORY))
+    forget_token(settings.run_path)
     path = settings.run_path / LEASE_SOCKET
     listener = unix_socket.listen(path)
     addresses = {node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes}
@@ -237,8 +239,6 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
     if settings.backup is None:
         return ()
     path = settings.run_path / BACKUP_CONFIG
-    # With a fixed primary, no other node can become the primary.
-    successors = config.others if config.is_elected else ()
     BackupConfig(
         name=settings.cluster.this_name,
         url=settings.backup,
@@ -248,8 +248,8 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
         data_path=settings.data_path,
         run_path=settings.run_path,
         litefs_url=litefs_url,
-        others={name: config.urls[name] for name in successors},
-        identity=config.identity,
+        # With a fixed primary, no other node can become the primary.
+        has_peers=config.is_elected and bool(config.others),
     ).write(path)
     return (sys.executable, "-P", "-m", "litefs_django.backup", str(path))
 

@@ -13,7 +13,6 @@ import pytest
 
 from litefs_django.backup.catalog import Catalog
 from litefs_django.backup.errors import BackupError
-from litefs_django.backup.records import read_manifest
 from litefs_django.backup.restore import prove
 from litefs_django.backup.store import BackupStore, database_url
 from litefs_django.cluster.peers.control import ask
@@ -69,11 +68,6 @@ def test_raft_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
 
     # The primary fails with a damaged WAL. The standby has the transactions in it.
     primary = cluster.wait_settled()
-    # A successor that the backup's manifest does not name would wait for 45 s.
-    primary.wait_for(
-        lambda: (manifest := read_manifest(store)) and manifest.node == primary.name and len(manifest.nodes or ()) == 3,
-        "the manifest",
-    )
     with healing(primary), closing(sqlite3.connect(primary.database(), isolation_level=None)) as connection:
         for sql in ("CREATE TABLE last (value)", "INSERT INTO last VALUES (1)", "INSERT INTO t VALUES (1)"):
             connection.execute(sql)

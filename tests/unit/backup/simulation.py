@@ -116,9 +116,8 @@ class Node:
 
     def start(self) -> None:
         """Begin a new process, as after a restart of litefs_run."""
-        own = f"{next(_numbers)}"
         self.cluster = ClusterMemory(
-            name=self.name, place=str(self.directory), cluster="cluster", nodes={self.name: own}, own_ids={own}
+            name=self.name, place=str(self.directory), cluster="cluster", cluster_token=f"run {next(_numbers)}"
         )
         self.record = NodeRecord(self.directory, "db", self.store.url)
         self.successor = Successor(self.store, self.disk.directory, self.cluster, self.record)
@@ -144,8 +143,7 @@ class Node:
         """Return a node of this cluster that becomes the primary now, with the transactions until this one."""
         directory = self.directory.with_name(name)
         node = Node(directory, self.store, self.disk.copy(directory / "ltx", until or self.disk.last), name)
-        node.cluster.own_ids |= set(self.cluster.nodes.values())
-        node.cluster.nodes = {name: self.cluster.nodes[self.name]}
+        node.cluster.cluster_token = self.cluster.cluster_token
         node.keep = self.keep
         return node
 

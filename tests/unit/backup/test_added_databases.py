@@ -34,7 +34,6 @@ def config_for(tmp_path: Path, url: str) -> BackupConfig:
         data_path=tmp_path,
         run_path=tmp_path,
         litefs_url="",
-        others={"b": ""},
     )
 
 

@@ -17,15 +17,15 @@ from tests.unit.backup.simulation import DAY, Clock, MemoryStorage, Node, refuse
 def reboot(*nodes: Node) -> None:
     for node in nodes:
         node.start()
-        (node.cluster.own_id,) = node.cluster.own_ids
-        node.cluster.place = f"boot {node.cluster.own_id}"
+        node.cluster.place = f"boot {node.cluster.token}"
         node.cluster.has_peers = True
 
 
 def follow(replica: Node, primary: Node, seconds: int = 60) -> None:
+    replica.cluster.cluster_token = primary.cluster.cluster_token
     for _ in range(seconds // 5):
         primary.wait(5)
-        answer_takeover_request(replica.store, replica.record.memory, lambda: primary.cluster.own_id)
+        answer_takeover_request(replica.store, replica.record.memory, replica.cluster)
 
 
 @pytest.mark.parametrize("writes", [0, 2])
@@ -40,7 +40,7 @@ def test_last_transaction_is_only_in_the_backup(node: Node, restore: Restore, cl
     follow(node, second, 10)
     assert restore() == second.state
     assert restore(None, "0") == node.state
-    assert not answer_takeover_request(node.store, node.record.memory, lambda: None)
+    assert not answer_takeover_request(node.store, node.record.memory, node.cluster)
 
 
 def test_owner_returns_late(node: Node, restore: Restore) -> None:
@@ -144,7 +144,8 @@ def test_approval_is_only_for_the_own_primary(node: Node) -> None:
     node.stop()
     reboot(node, second, clone)
     clone.wait(1)
-    answer_takeover_request(node.store, node.record.memory, lambda: second.cluster.own_id)
+    node.cluster.cluster_token = second.cluster.cluster_token
+    answer_takeover_request(node.store, node.record.memory, node.cluster)
     clone.wait(1)
     follow(node, second, 5)
     clone.wait(1)

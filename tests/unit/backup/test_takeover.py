@@ -144,7 +144,7 @@ def test_clone_that_finds_an_old_manifest(node: Node, storage: MemoryStorage, cl
 
 
 def test_former_owner_that_is_still_stopping(node: Node) -> None:
-    """The new primary has just restarted, so the manifest does not name it."""
+    """The new primary lacks the cluster token, as after an upgrade."""
     second = node.copy("second")
     second.tick()
     node.wait(2)
@@ -292,3 +292,28 @@ def test_late_upload(
     assert restore(None, lost) == node.state
     with pytest.raises(NotInBackup):
         restore(late - 100, lost)
+
+
+def test_each_primary_passes_the_cluster_token_on(node: Node, restore: Restore) -> None:
+    """None of them has run beside the former owner, and each lacks its last transaction."""
+    for number in range(3):
+        node.write(2)
+        node = node.replica(f"node{number}", until=node.disk.last - 1)
+        node.wait(1)
+        assert node.error is None
+    assert restore() == node.state
+
+
+def test_two_unknown_cluster_tokens_are_not_equal(node: Node) -> None:
+    """A manifest of format 11 has none."""
+    image = node.copy("image")
+    node.write(2)
+    values = node.store.read_json("litefs_django.json")
+    del values["cluster_token"], values["crc"]
+    node.store.write_json("litefs_django.json", values | {"nodes": {"a": "0123456789ABCDEF"}})
+    image.cluster.cluster_token = ""
+    image.wait(1)
+    assert isinstance(image.error, Refused)
+    node.start()
+    node.wait(1)
+    assert node.error is None

@@ -78,7 +78,7 @@ path = pathlib.Path(sys.argv[1])
 process._Jobs._find_role = lambda self: process.Role.PRIMARY
 process.Job._step = lambda self: 1 / 0 if self._name == "a" else threading.Event().wait()
 paths = dict.fromkeys(["mount_path", "data_path", "run_path"], path)
-config = BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", others={}, **paths)
+config = BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", **paths)
 process.run(config)
 """
 

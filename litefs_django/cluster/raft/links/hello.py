@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict
 
+from litefs_django.cluster.raft.links.cluster_token import ClusterToken
 from litefs_django.cluster.raft.links.connections import Message
 from litefs_django.cluster.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django.cluster.raft.rules.member_list import MemberList
@@ -48,6 +49,7 @@ class Notices(TypedDict, total=False):
     successor: str
     waits_for_readers: bool
     lacks_data: bool
+    cluster_token: ClusterToken
 
 
 def _read_seconds(content: Any) -> dict[str, float]:
@@ -86,6 +88,7 @@ class Hello:
     successor: str = ""  # the node to which it is handing its role, while its commits are blocked
     waits_for_readers: bool = False  # True if its LiteFS can do nothing until the reads on its machine have ended
     lacks_data: bool = False  # True if it has found that it may not take the free lease with its data
+    cluster_token: ClusterToken | None = None  # shows the backup that the cluster has not stopped
     is_disk_full: bool = False  # True if it has no space for transactions
     lease_left: float = field(default=0.0, compare=False)  # seconds until the deadline of its last lease
     is_allowed: bool = False  # True if it may take the free lease with its `positions`
