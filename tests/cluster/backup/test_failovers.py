@@ -182,7 +182,7 @@ def test_a_witness_vouches_only_for_current_disks(start_cluster: MakeCluster, tm
         node.start()
     cluster.wait_voting()
     former.wait_for(lambda: former.lease_status().get("refusal"), "the record keeps the image from the lease")
-    former.succeed("litefs_promote", former.name, "--accept-data-loss")
+    former.succeed("litefs_promote", former.name, "--accept-data-loss", "--noinput")
     former.wait_for(lambda: backup_status(former).needs_decision, "the node refuses")
     assert cluster_token.read_primary_token(former.run_path) != manifest.cluster_token
     assert restored_names(store) == ["a", "b"]
