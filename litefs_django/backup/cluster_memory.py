@@ -17,7 +17,7 @@ from litefs_django.system.errors import LiteFSApiError
 
 @dataclass(slots=True, kw_only=True)
 class ClusterMemory:
-    """This process's knowledge of its cluster.
+    """The backup process's knowledge of its cluster.
 
     - `has_followed`: True if this node has followed a primary since this process started; `primary`: the present one
     - `has_peers`: True if other nodes can become the primary

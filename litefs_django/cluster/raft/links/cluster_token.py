@@ -43,7 +43,7 @@ class _Tokens:
 
 
 class TokenKeeper:
-    """This node's token. Used in the event loop of the lease process."""
+    """Keeps this node's token. Used in the event loop of the lease process."""
 
     def __init__(self, run_path: Path) -> None:
         self._path = run_path / NAME
