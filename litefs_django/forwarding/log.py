@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from functools import partial
+from math import inf
 
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
@@ -24,9 +25,15 @@ _last_logged: dict[str, float] = {}
 def warn_rarely(message: str, *args: object) -> None:
     """Log a warning that many requests may cause, at most once in REPEAT_AFTER."""
     text = message % args
-    if time.monotonic() > _last_logged.get(text, -REPEAT_AFTER) + REPEAT_AFTER:
-        _last_logged[text] = time.monotonic()
-        logger.warning(text)
+    now = time.monotonic()
+    if now <= _last_logged.get(text, -inf) + REPEAT_AFTER:
+        return
+    # Texts contain names and errors, so their number has no limit. Other threads change the dictionary, too.
+    for old_text, logged_at in _last_logged.copy().items():
+        if now > logged_at + REPEAT_AFTER:
+            _last_logged.pop(old_text, None)
+    _last_logged[text] = now
+    logger.warning(text)
 
 
 def needs_logging(response: HttpResponseBase) -> bool:
