@@ -74,9 +74,9 @@ def find_route(request: HttpRequest, reads: Sequence[str], writes: Sequence[str]
     _ = get_resolver().url_patterns
     view = _find_view(request) if READS in _in_use or WRITES in _in_use else None
     is_safe = request.method in SAFE_METHODS
-    if has_flag(view, WRITES) or _matches(writes, request):
+    if has_flag(view, WRITES) or matches(writes, request.path_info):
         return Route(is_write=True)
-    is_read = has_flag(view, READS) or (is_safe and _matches(reads, request))
+    is_read = has_flag(view, READS) or (is_safe and matches(reads, request.path_info))
     return Route(is_write=not is_safe, may_run_on_replica=is_read and not _saves_session(request))
 
 
@@ -149,8 +149,9 @@ def _resolve(path: str) -> ResolverMatch | None:
         return None
 
 
-def _matches(patterns: Sequence[str], request: HttpRequest) -> bool:
-    return bool(patterns) and _compile(tuple(patterns)).fullmatch(request.path_info) is not None
+def matches(patterns: Sequence[str], path: str) -> bool:
+    """Return True if `path` is among the paths of LITEFS["READS"] or LITEFS["WRITES"]."""
+    return bool(patterns) and _compile(tuple(patterns)).fullmatch(path) is not None
 
 
 @lru_cache(maxsize=2)

@@ -1,42 +1,22 @@
-"""Keeps bodies and responses, in memory or on the disk, while a slow visitor sends or receives them."""
+"""Keeps responses, in memory or on the disk, while a slow visitor receives them."""
 
 from __future__ import annotations
 
-import errno
 import os
-import shutil
 import tempfile
 import threading
-import time
 from collections import deque
 from typing import IO
 
 from django.conf import settings
 
-from litefs_django.forwarding import error_pages
-from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.wire.upload import missing_space
 
-BLOCK = 128 << 10  # bytes that each body and each response may have in memory
+BLOCK = 128 << 10  # bytes that each response may have in memory
 _SHARED_MEMORY = 32 << 20  # bytes for all responses of the process together
 _MAX_FILE = 256 << 20  # bytes of a response on the disk
 _CHECK_EVERY = 1 << 20  # bytes between two checks of the free space
-_UNIX_TIME_DIGITS = 10  # in seconds; a longer number has a smaller unit
-
-# Bytes that stay free, but at most a tenth of the disk.
-_RESERVE_FOR_BODIES = 100 << 20
-_RESERVE_FOR_RESPONSES = 1 << 30
-
-
-def parse_start(request_start: str) -> int | None:
-    """Return the Unix time in the header X-Request-Start, if it is in whole seconds."""
-    if request_start.isdecimal() and len(request_start) <= _UNIX_TIME_DIGITS:
-        return int(request_start)
-    return None
-
-
-def _has_room(size: int, reserve: int) -> bool:
-    total, _, free = shutil.disk_usage(settings.FILE_UPLOAD_TEMP_DIR or tempfile.gettempdir())
-    return free - size >= min(reserve, total // 10)
+_RESERVE_FOR_RESPONSES = 1 << 30  # bytes that stay free
 
 
 def _is_time_to_check(position: int, size: int) -> bool:
@@ -44,43 +24,6 @@ def _is_time_to_check(position: int, size: int) -> bool:
     if position == 0:
         return True
     return position // _CHECK_EVERY != (position + size) // _CHECK_EVERY
-
-
-class Upload:
-    """The body of a request. Methods raise Abort if it gets larger than `limit`, or would fill the disk."""
-
-    def __init__(self, limit: float) -> None:
-        self.file = tempfile.SpooledTemporaryFile(BLOCK, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
-        self.size = 0
-        self._limit = limit
-        self._began = time.monotonic()
-
-    def postpone(self, request_start: str) -> str:
-        """Add the time of the upload to a value of X-Request-Start, which shows how long a request has waited."""
-        start = parse_start(request_start)
-        if start is None:
-            return request_start
-        upload_time = round(time.monotonic() - self._began)
-        return str(start + upload_time)
-
-    def expect(self, size: int) -> None:
-        """Check that this many more bytes fit."""
-        total = self.size + size
-        if total > self._limit:
-            raise Abort(error_pages.TOO_LARGE)
-        # Django's upload handler makes a second copy.
-        if total > BLOCK and _is_time_to_check(self.size, size) and not _has_room(size + total, _RESERVE_FOR_BODIES):
-            raise Abort(error_pages.DISK_FULL)
-
-    def write(self, data: bytes) -> None:
-        self.expect(len(data))
-        try:
-            self.size += self.file.write(data)
-            self.file.flush()
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            raise Abort(error_pages.DISK_FULL) from error
 
 
 class ResponseBuffer:
@@ -169,7 +112,7 @@ class ResponseBuffer:
         end = (self._start + stored) % _MAX_FILE
         data = data[: min(_MAX_FILE - stored, _MAX_FILE - end)]
         try:
-            if _is_time_to_check(end, len(data)) and not _has_room(len(data), _RESERVE_FOR_RESPONSES):
+            if _is_time_to_check(end, len(data)) and missing_space(len(data), _RESERVE_FOR_RESPONSES):
                 return 0
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115

@@ -7,10 +7,8 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
-from math import inf
 from typing import Any, NamedTuple
 
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.http import HttpRequest
@@ -19,12 +17,14 @@ from litefs_django import metrics
 from litefs_django.conf import site_conf
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.forwarding import error_pages
+from litefs_django.forwarding.body_limit import BodyLimit
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
+from litefs_django.forwarding.url_search import import_urls
+from litefs_django.forwarding.wire.upload import Upload, remove_abandoned
 from litefs_django.monitoring.endpoints import is_endpoint
 from litefs_django.server.admission import OVERLOAD_TIMEOUT, Gate
-from litefs_django.server.buffers import Upload, parse_start
-from litefs_django.server.request_head import Head
+from litefs_django.server.request_head import Head, parse_start
 from litefs_django.server.routes import PROBE, find_view
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
@@ -68,6 +68,8 @@ class Guard:
                 self._settings = site_conf.get_settings()
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
+        import_urls()
+        remove_abandoned()
         # Render the 503 in advance. In an overload, loading the templates would take many seconds.
         for accept in ("application/json", ""):
             with suppress(Exception):  # the first refusal tries again, and reports the error
@@ -99,11 +101,11 @@ class Guard:
             raise Abort(error_pages.OVERLOADED)
         return ticket
 
-    def new_upload(self, ticket: Ticket) -> Upload:
-        """Return a store for the body. Like the middleware, it limits only large bodies of views that may write."""
-        if self._settings is None or ticket.view.may_only_read:
-            return Upload(inf)
-        return Upload(max(self._settings.max_upload_size, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))
+    def new_upload(self, method: str, path: str) -> Upload:
+        """Return a store for the body of a request, with the same limit as the middleware applies."""
+        if self._settings is None:
+            return Upload(lambda size: None)
+        return Upload(BodyLimit(self._settings, method, path).check)
 
     def refuse(self, page: ErrorPage, accept: str) -> RefusalResponse:
         """Count the refusal, and return its response. `accept` is the request's header."""

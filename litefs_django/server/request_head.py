@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 import socket
+import time
 from typing import NamedTuple
 from urllib.parse import unquote
 
 WAITED = "Litefs-Waited"  # the header with the seconds that a forwarded request has waited on the first node
 
 MAX_PEEK = 32 << 10  # bytes
+_UNIX_TIME_DIGITS = 10  # in seconds; a longer number has a smaller unit
 _PEEK_NOW = socket.MSG_PEEK | socket.MSG_DONTWAIT
 # The path and the query must not overlap, or a long line that does not match would take quadratic time.
 _REQUEST_LINE = re.compile(r"([A-Z]+) (/[^ ?#]*)(?:[?#]\S*)? HTTP/1\.[01]")
@@ -27,6 +29,22 @@ class Head(NamedTuple):
     start: str
     waited: str
     accept: str = ""
+
+
+def parse_start(request_start: str) -> int | None:
+    """Return the Unix time in the header X-Request-Start, if it is in whole seconds."""
+    if request_start.isdecimal() and len(request_start) <= _UNIX_TIME_DIGITS:
+        return int(request_start)
+    return None
+
+
+def postpone_start(request_start: str, upload_began: float) -> str:
+    """Add the time of an upload to a value of X-Request-Start, which shows how long a request has waited."""
+    start = parse_start(request_start)
+    if start is None:
+        return request_start
+    upload_time = round(time.monotonic() - upload_began)
+    return str(start + upload_time)
 
 
 def parse_head(head: bytes) -> tuple[str, dict[str, str]]:

@@ -13,10 +13,11 @@ from typing import Any
 
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.wire.upload import Upload
 from litefs_django.server.admission import OVERLOAD_TIMEOUT
-from litefs_django.server.buffers import BLOCK, Upload
+from litefs_django.server.buffers import BLOCK
 from litefs_django.server.guard import LINGER, UPLOAD_TIMEOUT, Guard, record_wait
-from litefs_django.server.request_head import WAITED, Head
+from litefs_django.server.request_head import WAITED, Head, postpone_start
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_response import Response
@@ -76,7 +77,7 @@ class Application:
 
     def _receive_and_wait(self, environ: Environ, stack: ExitStack) -> Ticket:
         """Return the ticket once the gate has decided. Raise Abort if the request cannot wait."""
-        path = environ["PATH_INFO"].encode("latin-1").decode(errors="replace")
+        path = _path_info(environ)
         has_body = _has_body(environ)
         head = Head(environ["REQUEST_METHOD"], path, has_body, environ.get(_START, ""), environ.get(_WAITED, ""))
         ticket = self._guard.open(head)
@@ -95,8 +96,8 @@ class Application:
         ticket.is_upgrade = environ.get("HTTP_UPGRADE") not in (None, "h2c")  # some clients offer h2c in each request
         ticket.has_left = partial(_has_left, connection)
         if _has_body(environ):
-            upload = self._guard.new_upload(ticket)
-            stack.callback(upload.file.close)
+            upload = self._guard.new_upload(environ["REQUEST_METHOD"], _path_info(environ))
+            stack.callback(upload.close)
             _store_body(environ, upload)
             connection.settimeout(None)
 
@@ -114,6 +115,11 @@ def _apply_decision(environ: Environ, ticket: Ticket) -> None:
         raise Abort(error_pages.NOT_AVAILABLE)
 
 
+def _path_info(environ: Environ) -> str:
+    path: str = environ["PATH_INFO"]
+    return path.encode("latin-1").decode(errors="replace")
+
+
 def _has_body(environ: Environ) -> bool:
     return environ.get("CONTENT_LENGTH", "") not in ("", "0") or "HTTP_TRANSFER_ENCODING" in environ
 
@@ -126,11 +132,10 @@ def _store_body(environ: Environ, upload: Upload) -> None:
         upload.write(data)
     if upload.size < length:
         raise Abort(error_pages.INCOMPLETE)
-    upload.file.seek(0)
     if start := environ.get(_START):
-        environ[_START] = upload.postpone(start)
+        environ[_START] = postpone_start(start, upload.began)
     environ.pop("HTTP_TRANSFER_ENCODING", None)
-    environ["wsgi.input"] = upload.file
+    environ["wsgi.input"] = upload.finish()
     environ["CONTENT_LENGTH"] = str(upload.size)
 
 

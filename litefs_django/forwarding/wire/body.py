@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from tempfile import SpooledTemporaryFile
 from typing import IO, Any
-
-from django.conf import settings
 
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.wire.upload import Upload
 
 # Bytes to read and write at a time.
 CHUNK_SIZE = 1 << 18
@@ -52,21 +49,16 @@ class UnclosedFile:
         pass
 
 
-def store(chunks: Iterator[bytes]) -> IO[bytes]:
-    """Receive a body, as Django does under ASGI. There is no time limit. Raise Abort if the disk is full."""
-    # With a limit of 0, the file would stay in memory at any size.
-    limit = max(settings.FILE_UPLOAD_MAX_MEMORY_SIZE, 1)
-    # OriginalRequest.close() closes the file.
-    file = SpooledTemporaryFile(limit, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
+def store(chunks: Iterator[bytes], check_size: Callable[[int], None]) -> tuple[IO[bytes], int]:
+    """Receive a body, and return its file and its length. There is no time limit. Raise Abort like an Upload."""
+    upload = Upload(check_size)
     try:
         for chunk in chunks:
-            file.write(chunk)
-    except BaseException as error:
-        file.close()
-        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-            raise Abort(error_pages.DISK_FULL) from error
+            upload.write(chunk)
+        return upload.finish(), upload.size
+    except BaseException:
+        upload.close()
         raise
-    return file
 
 
 def read_length(stream: IO[bytes], length: int) -> Iterator[bytes]:
@@ -82,8 +74,8 @@ def read_length(stream: IO[bytes], length: int) -> Iterator[bytes]:
         yield chunk
 
 
-def read_to_end(stream: IO[bytes], max_length: int) -> Iterator[bytes]:
-    """Yield a body of unknown length. Raise Abort like `read_length`, or if the body is longer than `max_length`."""
+def read_to_end(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield a body of unknown length. Raise Abort like `read_length`."""
     while True:
         try:
             chunk = stream.read(CHUNK_SIZE)
@@ -91,7 +83,4 @@ def read_to_end(stream: IO[bytes], max_length: int) -> Iterator[bytes]:
             raise Abort(error_pages.INCOMPLETE) from error
         if not chunk:
             return
-        max_length -= len(chunk)
-        if max_length < 0:
-            raise Abort(error_pages.TOO_LARGE)
         yield chunk

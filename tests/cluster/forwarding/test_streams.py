@@ -66,6 +66,17 @@ def test_incomplete_upload(site: Cluster) -> None:
     assert authors(site.primary) == ["whole"]
 
 
+def test_large_bodies_that_nobody_wants(site: Cluster, server: str) -> None:
+    length = 3_000_000
+    body = bytes(length) if server == "uvicorn" else b""  # under ASGI, Django receives it before any middleware
+    for node in (site.primary, site.replica):
+        for method, path in (("GET", "/who/"), ("POST", "/missing/")):
+            with closing(node.connect()) as connection:
+                connection.request(method, path, body, {"Content-Length": str(length)})
+                with connection.getresponse() as response:
+                    assert response.status == 413
+
+
 def test_slow_upload_does_not_block_writers(site: Cluster) -> None:
     with opened(site.replica, "/post/", len("name=slow"), b"name=") as connection:
         for number in range(10):

@@ -182,28 +182,30 @@ def test_second_signature_outlasts_the_queue(
 
 def test_body_that_a_restarted_view_has_read_is_forwarded(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """web2 has refused a page with a large body. This node becomes the primary, and loses the role in the view."""
+    settings.FILE_UPLOAD_MAX_MEMORY_SIZE = 1000
     settings.LITEFS = {**settings.LITEFS, "READS": ["*"]}
     monkeypatch.setattr(node, "is_stalled", lambda: True)
-    steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
+    steps = handle(RequestFactory().generic("GET", "/", bytes(3000)), holds_thread=True)
     assert isinstance(refuse(steps, forward(steps)), Sleep)
     view = find_primary(steps, "web1")
     assert isinstance(view, RunView)
-    assert len(view.request.read()) == 3_000_000
+    assert len(view.request.read()) == 3000
     assert isinstance(steps.throw(stopped_view()), RunSync)
     assert isinstance(advance(steps), Sleep)
-    assert sum(map(len, forward(steps).outgoing.body.chunks())) == 3_000_000
+    assert sum(map(len, forward(steps).outgoing.body.chunks())) == 3000
     steps.close()
 
 
 def test_large_upload_to_the_primary_is_received_first(settings: Any, tmp_path: Path) -> None:
     """With ATOMIC_REQUESTS, the view would keep the writer lock while a slow client sends the body."""
+    settings.FILE_UPLOAD_MAX_MEMORY_SIZE = 1000
     settings.LITEFS = {**settings.LITEFS, "RUN_PATH": tmp_path}
     ReceivedFileWriter(tmp_path).begin(0)
-    request = RequestFactory().generic("POST", "/", bytes(3_000_000))
+    request = RequestFactory().generic("POST", "/", bytes(3000))
     steps = handle(request, holds_thread=True)
     view = find_primary(steps, "web1")
     assert isinstance(view, RunView)
-    assert len(view.request.read()) == 3_000_000
+    assert len(view.request.read()) == 3000
     steps.close()
 
 

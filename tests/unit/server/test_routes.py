@@ -77,9 +77,9 @@ def test_a_site_without_language_prefixes_needs_no_search(monkeypatch: pytest.Mo
     assert find_view("GET", "/de/", False) == View(f"GET /de/ ({__name__}.page)")
 
 
-def test_the_urlconf_is_imported_by_a_request() -> None:
+def test_a_search_does_not_import_the_urlconf() -> None:
     clear_url_caches()
-    assert find_view("POST", "/shop/a/", False) == View("POST (unknown view)", may_only_read=True)
+    assert find_view("POST", "/shop/a/", False) == View("POST (unknown view)")
     assert get_resolver().url_patterns
     assert find_view("POST", "/shop/a/", False).name.endswith(".page)")
 

@@ -6,13 +6,12 @@ import asyncio
 import hashlib
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from http.client import IncompleteRead
 from pathlib import Path
 
@@ -40,7 +39,7 @@ def test_slow_uploads_take_no_slot(start: Start) -> None:
     uploads = [server.send("/digest/", "POST", BODY[: 2 << 20], Content_Length=len(BODY)) for _ in range(3 * THREADS)]
     assert server.response(server.send("/digest/", "POST", BODY, Content_Length=len(BODY))).read() == DIGEST
     assert server.count("began digest") == 1
-    server.wait_for(lambda: len(_unnamed_files(server)) == len(uploads), "the bodies are on the disk")
+    server.wait_for(lambda: len(_stored_bodies(server)) == len(uploads), "the bodies are on the disk")
     uploads.pop().close()
     for upload in uploads:
         upload.send(BODY[2 << 20 :])
@@ -48,7 +47,7 @@ def test_slow_uploads_take_no_slot(start: Start) -> None:
     chunked = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in (BODY[:9], BODY[9:], b""))
     assert server.response(server.send("/digest/", "POST", chunked, Transfer_Encoding="chunked")).read() == DIGEST
     assert server.count("began digest") == len(uploads) + 2
-    server.wait_for(lambda: not _unnamed_files(server), "the files are closed")
+    server.wait_for(lambda: not _unnamed_files(server) and not _stored_bodies(server), "the files are closed")
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
@@ -153,6 +152,15 @@ def test_a_log_handler_that_fails_changes_no_status(start: Start) -> None:
     assert server.response(server.send("/digest/", "POST", Content_Length=5 << 20)).status == 413
 
 
+def _stored_bodies(server: Server) -> list[int]:
+    """Return the size of each unfinished body."""
+    sizes = []
+    for path in server.directory.glob("litefs-body-*"):
+        with suppress(FileNotFoundError):  # it has just been renamed
+            sizes.append(path.stat().st_size)
+    return sizes
+
+
 def _unnamed_files(server: Server) -> list[str]:
     directory, found = f"/proc/{server.worker.pid}/fd", []
     for descriptor in os.listdir(directory):
@@ -170,16 +178,47 @@ def test_limits_of_uploads(start: Start) -> None:
     large = BODY * 2
     chunked = b"%x\r\n%s\r\n0\r\n\r\n" % (len(large), large)
     assert server.response(server.send("/digest/", "POST", chunked, Transfer_Encoding="chunked")).status == 413
-    assert server.response(server.send("/search/", "POST", large, Content_Length=len(large))).status == 200
-    response = server.response(
-        server.send("/search/", "POST", Content_Length=shutil.disk_usage(server.directory).free * 2 // 3)
-    )
-    assert (response.status, b"disk is full" in response.read()) == (503, True)
+    assert server.response(server.send("/search/", "POST", Content_Length=5 << 20)).status == 413
     assert server.response(server.send("/litefs/liveness", "GET", Content_Length=1)).status == 400
     uploads = [server.send("/digest/", "POST", b"x", Content_Length=2) for _ in range(12)]
     assert server.get("/").status == 200
     assert {server.response(upload).status for upload in uploads} == {408, 503}
-    assert server.count("began digest") == 1
+    assert server.count("began digest") == 0
+
+
+# The disk is a fake with room for 12 MB of bodies.
+_SMALL_DISK = """
+import shutil
+from litefs_django.forwarding.wire import upload
+def disk_usage(directory):
+    used = sum(body.size for body in upload._unfinished_bodies())
+    return 0, used, (12 << 20) - used
+shutil.disk_usage = disk_usage
+upload._SLOW = 0
+"""
+
+
+def test_bodies_that_nobody_wants(start: Start) -> None:
+    """A new worker gets the first of these requests, so no earlier one has imported the URLs."""
+    server = start(_SMALL_DISK)
+    worker = server.worker
+    (server.directory / "litefs-body-abandoned.1").write_bytes(b"x")
+    worker.kill()
+    server.wait_for(lambda: not worker.is_running(), "the worker has ended")
+    for method, path in [("POST", "/missing/"), ("GET", "/digest/")]:
+        assert server.response(server.send(path, method, Content_Length=len(BODY))).status == 413
+    assert not _stored_bodies(server)
+
+    stalled = []
+    for count in range(1, 5):
+        stalled.append(server.send("/digest/", "POST", BODY[: 2 << 20], Content_Length=len(BODY)))
+        server.wait_for(lambda count=count: sum(_stored_bodies(server)) == count * 2 << 20, "the part is stored")
+    assert server.response(server.send("/digest/", "POST", BODY, Content_Length=len(BODY))).read() == DIGEST
+    stalled[0].send(BODY[2 << 20 :])
+    assert server.response(stalled[0]).status == 408
+    stalled[-1].send(BODY[2 << 20 :])
+    assert server.response(stalled[-1]).read() == DIGEST
+    assert server.count("began digest") == 2
 
 
 @pytest.mark.slow

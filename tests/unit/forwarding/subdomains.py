@@ -1,0 +1,11 @@
+"""A middleware like those of django-hosts and django-tenants."""
+
+from __future__ import annotations
+
+from django.http import HttpRequest
+from django.utils.deprecation import MiddlewareMixin
+
+
+class SubdomainMiddleware(MiddlewareMixin):
+    def process_request(self, request: HttpRequest) -> None:
+        request.urlconf = f"{request.get_host().partition('.')[0]}.urls"
