@@ -20,8 +20,9 @@ from litefs_django.forwarding.original_request import PADDING, Note, OriginalReq
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.forwarding.wire import envelope, signing
 from litefs_django.forwarding.wire.body import Body
+from litefs_django.forwarding.wire.headers import split_long
 from litefs_django.forwarding.wire.http_client import IS_UWSGI
-from litefs_django.forwarding.wire.slow_responses import Extension, OldPrimaryTimeout, has_answered
+from litefs_django.forwarding.wire.slow_responses import Extension, OldPrimaryTimeout, OldStreamTimeout, has_answered
 from litefs_django.forwarding.wire.transport import OutgoingRequest, PrimaryResponse
 from litefs_django.ipc import overload
 
@@ -60,6 +61,7 @@ class Attempt:
         is_direct = has_just_answered and not original.is_write
         self._withholds_body = not is_direct and not IS_UWSGI
         self._is_write = original.is_write
+        self._cookie_separator = original.cookie_separator
 
         self._body = original.body()
         notes = original.notes
@@ -102,7 +104,7 @@ class Attempt:
         settings = self._settings
         name = self.primary.name
         parts = self._as_copy() if is_copy else self._parts
-        headers = [("Host", parts.host), *parts.headers]
+        headers = [("Host", parts.host), *split_long(parts.headers, self._cookie_separator)]
         if self._body.length or parts.method not in routing.SAFE_METHODS:
             headers.append(("Content-Length", str(self._body.length)))
         headers.append((signing.HOP, self.signature))
@@ -127,6 +129,7 @@ class Attempt:
             on_connected=partial(wait.begin_view, keeps_permit=self._is_write),
             # The former primary may be cut off, or its threads may all wait for this node.
             should_give_up=OldPrimaryTimeout(name, self.url, identity),
+            should_end_stream=OldStreamTimeout(name, self.url, identity),
             extension=None if settings.is_forwarding_timeout_exact else extension,
             withholds_body=self._withholds_body,
             has_answered=partial(has_answered, self.url, identity),

@@ -17,13 +17,11 @@ import json
 import zlib
 from typing import Any
 
-from litefs_django.forwarding.wire.headers import Headers
+from litefs_django.forwarding.wire.headers import MAX_VALUE_LENGTH, Headers
 from litefs_django.forwarding.wire.signing import SignedParts, Signer
 
 ENVELOPE = "Litefs-Django-Envelope"
 
-# Characters. gunicorn rejects longer headers, so a long envelope has several.
-_MAX_LENGTH = 8000
 # Characters. A longer value is replaced by its length and digest, which are shorter.
 _LONG = 64
 # zlib's `wbits` for a stream without header and checksum, and with small buffers, which are faster to create.
@@ -52,7 +50,8 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
     }
     serialized = json.dumps(content, separators=(",", ":")).encode()
     sealed = signer.encrypt(_compress(serialized), hop)
-    return [(ENVELOPE, sealed[start : start + _MAX_LENGTH]) for start in range(0, len(sealed), _MAX_LENGTH)]
+    starts = range(0, len(sealed), MAX_VALUE_LENGTH)
+    return [(ENVELOPE, sealed[start : start + MAX_VALUE_LENGTH]) for start in starts]
 
 
 def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> SignedParts:

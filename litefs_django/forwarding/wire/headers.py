@@ -13,6 +13,8 @@ from urllib.parse import quote
 Headers = list[tuple[str, str]]
 
 OURS = "litefs-django-"
+# Characters in the value of a header that a node sends. gunicorn rejects lines above 8190.
+MAX_VALUE_LENGTH = 8000
 
 # Headers for one connection only (RFC 9110, 7.6.1).
 _HOP_BY_HOP = frozenset(
@@ -102,6 +104,33 @@ def request_headers(headers: Headers) -> Headers:
             raise MalformedRequest(f"The header {name!r} is malformed.")
         sent.append((name, value))
     return sorted(sent)
+
+
+def split_long(headers: Headers, cookie_separator: str) -> Headers:
+    """Return `request_headers` with each long value in several lines, which the primary's server joins again.
+
+    Each line that the visitor has sent was short enough for this node's server, but their joined value may not be.
+    """
+    lines = []
+    for name, value in headers:
+        separator = cookie_separator if name == "cookie" else ","
+        while len(value) > MAX_VALUE_LENGTH and (end := _end_of_line(value, separator)):
+            lines.append((name, value[:end]))
+            value = value[end + len(separator) :]
+        lines.append((name, value))
+    return lines
+
+
+def _end_of_line(value: str, separator: str) -> int | None:
+    """Return the position of the last separator within MAX_VALUE_LENGTH, or else of the first one after it."""
+    # Servers strip the whitespace around a line, which would change the joined value.
+    pattern = rf"(?<=[^ \t]){re.escape(separator)}(?=[^ \t])"
+    end = None
+    for match in re.finditer(pattern, value):
+        if end is not None and match.start() > MAX_VALUE_LENGTH:
+            break
+        end = match.start()
+    return end
 
 
 def as_environ(headers: Headers) -> dict[str, str]:

@@ -179,7 +179,7 @@ def _send(outgoing: OutgoingRequest) -> PrimaryResponse:
     elif response.by_name.get(OUTCOME.lower()) == FINAL:
         content = iter(ResponseBody(sock, response, release).receive_all(outgoing))
     else:
-        content = ResponseBody(sock, response, release)
+        content = ResponseBody(sock, response, release, outgoing.should_end_stream)
     answer = PrimaryResponse(content, response.status, response.reason, response.received)
     answer.is_early = response.is_early
     return answer

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import h11
 
 from litefs_django.cluster.replication.connection import wait_until_readable
+from litefs_django.forwarding.wire import stream_watch
 from litefs_django.forwarding.wire.body import CHUNK_SIZE
 from litefs_django.forwarding.wire.headers import Headers, joined
 from litefs_django.forwarding.wire.transport import ConnectionLost, OutgoingRequest
@@ -31,6 +32,8 @@ T = TypeVar("T")
 CHECK_INTERVAL = 0.1
 # Seconds without "100 Continue", after which a health check may take its place.
 _CONTINUE_TIME = 0.5
+# Seconds without data, after which a stream can end. Data is a sign of life, whatever `should_end` finds.
+_SILENT_AFTER = 1.0
 # Limits for response headers. Servers set none for their applications.
 MAX_LINE_LENGTH = 1 << 16
 MAX_HEADERS = 2000
@@ -190,16 +193,27 @@ class ResponseBody(Iterator[bytes]):
     """Streams the body, and then gives up its connection.
 
     `release` is called once: with True if the whole body was read, and with False after close(). A broken body raises
-    OSError or HTTPException.
+    OSError or HTTPException. So does a silent one, once `should_end` returns True.
     """
 
-    def __init__(self, sock: socket.socket, response: Response, release: Callable[[bool], None]) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        response: Response,
+        release: Callable[[bool], None],
+        should_end: Callable[[], bool] | None = None,
+    ) -> None:
         self._sock = sock
         self._file = response.fp
         self._release = release
         self._decoder = _BodyDecoder(is_chunked=response.chunked, length=response.length)
         self._is_released = False
         self._lock = threading.Lock()
+        self._should_end = should_end
+        self._received_at = time.monotonic()
+        self._is_given_up = False
+        if should_end is not None:
+            stream_watch.add(self._end_if_silent)
 
     def __next__(self) -> bytes:
         while not self._is_released:
@@ -248,6 +262,10 @@ class ResponseBody(Iterator[bytes]):
             if not self._decoder.is_complete:
                 # The buffer has what came with the head. Only the socket distinguishes the end from "no data yet".
                 data = self._file.read1(CHUNK_SIZE) or self._sock.recv(CHUNK_SIZE)
+                self._received_at = time.monotonic()
+                # Otherwise, a body without a length would seem complete.
+                if not data and self._is_given_up:
+                    raise ConnectionAbortedError("The primary is gone, so its response is incomplete.")
                 part = self._decoder.feed(data)
         except (BlockingIOError, ssl.SSLWantReadError):
             return None
@@ -255,7 +273,7 @@ class ResponseBody(Iterator[bytes]):
             self.close()
             raise
         if self._decoder.is_complete and self._begin_release():
-            self._release(True)
+            self._release(not self._is_given_up)
         return part
 
     def close(self) -> None:
@@ -265,11 +283,25 @@ class ResponseBody(Iterator[bytes]):
                 self._sock.shutdown(socket.SHUT_RDWR)
             self._release(False)
 
+    def _end_if_silent(self) -> None:
+        """Wake the reader with an error if the primary is gone. A slow visitor first gets all that has arrived."""
+        assert self._should_end is not None
+        if not self._should_end() or time.monotonic() < self._received_at + _SILENT_AFTER:
+            return
+        with self._lock:
+            if self._is_released or is_readable(self._sock):
+                return
+            self._is_given_up = True
+            with suppress(OSError):  # the connection has just broken
+                # Below TLS: the reader of an SSLSocket would continue without decryption.
+                socket.socket.shutdown(self._sock, socket.SHUT_RD)
+
     def _begin_release(self) -> bool:
         """Return True only once, so that no thread closes a connection that is back in the pool."""
         with self._lock:
             is_first = not self._is_released
             self._is_released = True
+        stream_watch.discard(self._end_if_silent)
         return is_first
 
 

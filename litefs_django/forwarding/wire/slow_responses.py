@@ -17,10 +17,14 @@ from typing import ClassVar
 
 from litefs_django import node
 from litefs_django.cluster.peers.applications import health_check
+from litefs_django.conf.settings import endpoint
+from litefs_django.system import host_names
 from litefs_django.system.mutual_tls import Identity
 
 # Seconds for the server of a former primary to react to a health check. While it does, its requests go on.
 OLD_PRIMARY_TIMEOUT = 2.0
+# The same for its streams, while its machine is up. gunicorn gives a new worker this long to load the site.
+_FROZEN_TIMEOUT = 30.0
 
 # Seconds. They do not depend on the timeout: a higher one must get each extension that a lower one gets.
 _SILENCE = 15.0  # without a sign of life, after which the server gets health checks
@@ -35,13 +39,21 @@ def _is_server_answering(url: str, identity: Identity | None, timeout: float) ->
         return response.status not in PROXY_ERRORS
 
 
-class _Probe:
-    """Health checks of one server, one at a time. All requests of a process share them."""
+def _is_machine_answering(url: str, identity: Identity | None, timeout: float) -> bool:
+    """Return True once the machine has accepted a connection, which needs no work of its server. Raise OSError."""
+    host, port = endpoint(url)
+    host_names.create_connection((host or "", port), timeout).close()
+    return True
 
-    def __init__(self, url: str) -> None:
+
+class _Probe:
+    """Checks of one server, one at a time. All requests of a process share them."""
+
+    def __init__(self, url: str, check: Callable[[str, Identity | None, float], bool] = _is_server_answering) -> None:
         self.answered_at = -inf
         self.refused_at = -inf
         self._url = url
+        self._check = check
         self._running = threading.Lock()
 
     def start(self, identity: Identity | None) -> None:
@@ -53,7 +65,7 @@ class _Probe:
 
     def _ask(self, identity: Identity | None) -> None:
         try:
-            if _is_server_answering(self._url, identity, _PROBE_TIMEOUT):
+            if self._check(self._url, identity, _PROBE_TIMEOUT):
                 self.answered_at = time.monotonic()
         except ConnectionRefusedError:
             self.refused_at = time.monotonic()
@@ -90,16 +102,27 @@ def has_reacted(url: str, identity: Identity | None, since: float) -> bool:
     return _get_probe(url).refused_at >= since or has_answered(url, identity, since)
 
 
+def _has_machine_reacted(url: str, identity: Identity | None, since: float) -> bool:
+    """Return True if the machine has accepted or refused a connection since this time, or try one. Never block."""
+    probe = _get_probe(url, _is_machine_answering)
+    if max(probe.answered_at, probe.refused_at) >= since:
+        return True
+    probe.start(identity)
+    return False
+
+
 @dataclass(eq=False)
 class OldPrimaryTimeout:
     """Decides when a request stops waiting for the former primary `name`. Each call returns True to give up.
 
-    The timeout runs while the node `is_gone`, and begins again whenever its server reacts.
+    The timeout runs while the node `is_gone`, and begins again whenever `reacts` returns True.
     """
 
     name: str
     url: str
     identity: Identity | None
+    reacts: Callable[[str, Identity | None, float], bool] = has_reacted
+    timeout: float = OLD_PRIMARY_TIMEOUT
     _since: float | None = field(default=None, init=False)
 
     def __call__(self) -> bool:
@@ -109,9 +132,24 @@ class OldPrimaryTimeout:
             return False
         if self._since is None:
             self._since = now
-        if has_reacted(self.url, self.identity, self._since):
+        if self.reacts(self.url, self.identity, self._since):
             self._since = now
-        return now >= self._since + OLD_PRIMARY_TIMEOUT
+        return now >= self._since + self.timeout
+
+
+class OldStreamTimeout:
+    """Decides when a stream from the former primary `name` ends. Each call returns True to end it.
+
+    After a planned change, its server may finish a download while it answers no health check: it loads the site again,
+    or all of its threads send streams. So only a machine that has stopped answering ends a stream quickly.
+    """
+
+    def __init__(self, name: str, url: str, identity: Identity | None) -> None:
+        self._is_machine_gone = OldPrimaryTimeout(name, url, identity, _has_machine_reacted)
+        self._is_server_frozen = OldPrimaryTimeout(name, url, identity, has_reacted, _FROZEN_TIMEOUT)
+
+    def __call__(self) -> bool:
+        return self._is_machine_gone() or self._is_server_frozen()
 
 
 @dataclass(eq=False, slots=True)

@@ -9,7 +9,7 @@ from django.http import StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django.cluster.peers.tunnel_socket import Tunnel
-from litefs_django.forwarding.wire import holds
+from litefs_django.forwarding.wire import holds, sendfile
 from litefs_django.forwarding.wire.body import Body
 from litefs_django.forwarding.wire.headers import Headers, response_headers
 from litefs_django.forwarding.wire.signing import OUTCOME, REFUSAL
@@ -31,6 +31,7 @@ class OutgoingRequest:
     `timeout` is in seconds, for each write of the body and then for the response headers. Before the response headers,
     the request ends when `should_give_up` or `is_canceled` returns True.
     `extension` gets the seconds that are left of the timeout, and returns the seconds to add.
+    A streamed body has no timeout. It ends once it is silent, and `should_end_stream` returns True in another thread.
 
     With `withholds_body`, the body is sent only after a sign of life: "100 Continue", or a True from `has_answered`,
     which gets the time.monotonic() of the head. Until then, the request ends with NotSent, at once if `is_gone`.
@@ -48,6 +49,7 @@ class OutgoingRequest:
     needs_new_connection: bool = False
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
+    should_end_stream: Callable[[], bool] | None = field(default=None, repr=False)
     is_canceled: Callable[[], bool] = field(default=lambda: False, repr=False)
     extension: Callable[[float], float] | None = field(default=None, repr=False)
     withholds_body: bool = False
@@ -69,6 +71,8 @@ class PrimaryResponse(StreamingHttpResponse):
         self.outcome = by_name.get(OUTCOME.lower())
         self.hold = by_name.get(holds.HEADER.lower())
         self.received = response_headers(headers)
+        if lengths := by_name.get(sendfile.LENGTH.lower()):
+            self.received = sendfile.with_declared_length(self.received, lengths)
         self.body = body
         super().__init__(body, status=status, reason=reason, content_type="")
         del self.headers["Content-Type"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import closing
 
 import pytest
 
@@ -42,6 +43,23 @@ def test_request_is_unchanged(site: Cluster, method: str) -> None:
     assert there["headers"]["X-One"] == "1"
     assert there["body"] == hashlib.sha256(b"the body").hexdigest()
     assert there["ours"] == []
+
+
+def test_long_repeated_headers(site: Cluster) -> None:
+    """gunicorn accepts each line, but not their joined value."""
+    headers = [("Cookie", f"theme=dark; {name}={'x' * 5000}") for name in ("a", "b")]
+    here, there = (node.fetch("POST", "/who/", b"", headers).json for node in (site.primary, site.replica))
+    assert here["headers"]["Cookie"] == there["headers"]["Cookie"]
+
+
+def test_a_file_that_is_left_to_the_web_server(site: Cluster) -> None:
+    """Like nginx, the client reads only the head."""
+    with closing(site.replica.connect()) as connection:
+        connection.request("POST", "/sendfile/")
+        with connection.getresponse() as response:
+            assert (response.status, response.getheader("Content-Length")) == (200, "1000")
+            assert response.getheader("X-Accel-Redirect") == "/protected/book.pdf"
+    site.primary.wait_for_line("views.sendfile has responded with X-Accel-Redirect")
 
 
 def test_client_address(site: Cluster) -> None:

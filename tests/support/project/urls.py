@@ -23,6 +23,7 @@ urlpatterns = [
     path("wsgi-input/", views.wsgi_input),
     path("drain/", views.drain),
     path("answer/", views.answer),
+    path("sendfile/", views.sendfile),
     path("big/", views.big),
     path("ranged/", views.ranged),
     path("events/", views.events),

@@ -197,6 +197,12 @@ def answer(request: HttpRequest) -> HttpResponse:
 
 
 @csrf_exempt
+def sendfile(request: HttpRequest) -> HttpResponse:
+    """Leave the body to a web server, as django-sendfile2 does."""
+    return HttpResponse(headers={"X-Accel-Redirect": "/protected/book.pdf", "Content-Length": "1000"})
+
+
+@csrf_exempt
 def big(request: HttpRequest) -> HttpResponseBase:
     """Stream a response of `megabytes` MiB."""
     megabytes = int(request.GET["megabytes"])

@@ -68,11 +68,9 @@ def test_new_requests_skip_unreachable_node(waits: list[Wait]) -> None:
 
 
 def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slow_responses, "OLD_PRIMARY_TIMEOUT", 0.05)
     has_successor = [True, False, True, True]
     monkeypatch.setattr(node, "has_successor", lambda name: has_successor.pop(0))
-    monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: False)
-    is_over = OldPrimaryTimeout("web2", "http://web2", None)
+    is_over = OldPrimaryTimeout("web2", "http://web2", None, lambda url, identity, since: False, timeout=0.05)
     found = []
     while has_successor:
         found.append(is_over())
@@ -84,8 +82,7 @@ def test_a_former_primary_may_finish_while_it_reacts(monkeypatch: pytest.MonkeyP
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     monkeypatch.setattr(node, "has_successor", lambda name: True)
-    monkeypatch.setattr(slow_responses, "has_reacted", lambda url, identity, since: now <= 100)
-    is_over = OldPrimaryTimeout("web2", "http://web2", None)
+    is_over = OldPrimaryTimeout("web2", "http://web2", None, lambda url, identity, since: now <= 100)
     while not is_over():
         now += 1
     assert now == 100 + slow_responses.OLD_PRIMARY_TIMEOUT

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import http.client
 import io
 import os
@@ -561,6 +562,51 @@ def test_a_final_response_arrives_in_parts(client: Client, serve: StartServer, b
     server = serve(FINAL_HEAD + body)
     server.late_bytes = 1
     assert client.send(server).body == b"ok"
+
+
+STREAMS = [b"Content-Length: 9\r\n\r\nok", b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n", b"\r\nok"]
+
+
+def open_stream(server: Server, should_end: Callable[[], bool]) -> PrimaryResponse:
+    options: Any = {"headers": [], "body": in_memory(b""), "timeout": 60, "connect_timeout": 60}
+    outgoing = OutgoingRequest(url=server.url, method="GET", target="/", should_end_stream=should_end, **options)
+    return http_client.send(outgoing)
+
+
+@pytest.mark.parametrize("body", STREAMS, ids=["length", "chunked", "until the end"])
+def test_a_silent_stream_ends_with_an_error(
+    client: Client, serve: StartServer, monkeypatch: pytest.MonkeyPatch, body: bytes
+) -> None:
+    monkeypatch.setattr(http_response, "_SILENT_AFTER", 0)
+    with pytest.raises(ConnectionAbortedError, match="primary is gone"):
+        client.send(serve(b"HTTP/1.1 200 OK\r\n" + body, OK), should_end_stream=lambda: True)
+
+
+def test_a_slow_visitor_gets_what_has_arrived(serve: StartServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_response, "_SILENT_AFTER", 0)
+    server = serve(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", OK)
+    is_gone = threading.Event()
+    checks = []
+
+    def should_end() -> bool:
+        checks.append(is_gone.is_set())
+        return checks[-1]
+
+    response = open_stream(server, should_end)
+    assert server._open is not None
+    server._open.sendall(b"o")
+    is_gone.set()
+    wait_until(lambda: checks.count(True) > 1, "the stream was checked")
+    server._open.sendall(b"k")
+    assert not response.body._is_given_up
+    assert response.getvalue() == b"ok"
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_the_watch_keeps_no_stream_open(serve: StartServer) -> None:
+    server = serve(b"HTTP/1.1 200 OK\r\n\r\nok", OK)
+    open_stream(server, lambda: False)
+    wait_until(lambda: (gc.collect(), server.closed)[1], "the connection is closed")
 
 
 def test_slow_response(client: Client, serve: StartServer) -> None:

@@ -13,10 +13,12 @@ from litefs_django.forwarding.wire.headers import (
     environ_headers,
     environ_target,
     is_ours,
+    joined,
     request_headers,
     response_headers,
     scope_headers,
     scope_target,
+    split_long,
 )
 
 names = st.text(string.ascii_letters + string.digits + "-", min_size=1, max_size=12)
@@ -163,3 +165,17 @@ def test_a_content_type_under_both_keys_is_sent_once() -> None:
     """nginx passes both to uWSGI."""
     environ = {"HTTP_CONTENT_TYPE": "text/plain", "CONTENT_TYPE": "text/plain"}
     assert request_headers(environ_headers(environ)) == [("content-type", "text/plain")]
+
+
+@pytest.mark.parametrize("name", ["cookie", "x-token"])
+@pytest.mark.parametrize("lengths", [[5000, 5000], [10, 8100, 10, 7990], [3000] * 7, [9000]])
+def test_long_values_are_split_where_they_were_joined(name: str, lengths: list[int]) -> None:
+    sent = request_headers([(name, "a=1, b=".ljust(length, "x")) for length in lengths])
+    lines = split_long(sent, "; ")
+    assert max(len(value) for _, value in lines) <= max(8000, *lengths)
+    assert list(joined(lines).items()) == sent
+
+
+def test_a_wsgi_server_joins_cookies_with_commas() -> None:
+    line = "a=1; b=".ljust(5000, "x")
+    assert split_long([("cookie", f"{line},{line}")], ",") == [("cookie", line)] * 2

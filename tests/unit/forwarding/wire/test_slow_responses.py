@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from litefs_django.forwarding.original_request import keep_original
 from litefs_django.forwarding.wire import http_client, http_response, slow_responses
 from litefs_django.forwarding.wire.slow_responses import Extension
 from litefs_django.forwarding.wire.transport import ConnectionLost, OutgoingRequest, close_resources
-from tests.support.machine import wait_until
+from tests.support.machine import unresponsive_url, wait_until
 
 TIMEOUT = 0.5
 
@@ -116,3 +117,31 @@ def test_an_answer_and_a_refused_connection_are_reactions() -> None:
     wait_until(partial(slow_responses.has_reacted, url, None, time.monotonic()), "it has refused")
     with slow_server(None) as url:
         assert not slow_responses.has_reacted(url, None, time.monotonic())
+
+
+def test_a_machine_reacts_without_its_server() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        wait_until(partial(slow_responses._has_machine_reacted, url, None, time.monotonic()), "it has accepted")
+    wait_until(partial(slow_responses._has_machine_reacted, url, None, time.monotonic()), "it has refused")
+    with unresponsive_url() as url:
+        assert not slow_responses._has_machine_reacted(url, None, time.monotonic())
+
+
+@pytest.mark.parametrize(
+    ("gone_at", "machine_until", "server_until", "end"),
+    [(10, 0, 0, 12), (10, inf, 0, 40), (10, inf, 50, 80), (10, 50, 50, 52), (90, 0, 0, 92)],
+    ids=["power cut", "frozen server", "long download", "power cut in a download", "short network failure"],
+)
+def test_the_end_of_a_stream(
+    monkeypatch: pytest.MonkeyPatch, gone_at: float, machine_until: float, server_until: float, end: float
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(slow_responses, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(slow_responses, "is_gone", lambda name: now >= gone_at)
+    monkeypatch.setattr(slow_responses, "_has_machine_reacted", lambda *args: now <= machine_until)
+    monkeypatch.setattr(slow_responses, "has_reacted", lambda *args: now <= server_until)
+    should_end = slow_responses.OldStreamTimeout("web2", "http://web2", None)
+    while not should_end():
+        now += 1
+    assert now == end
