@@ -57,7 +57,7 @@ class BodyLimit:
 def _may_set_urlconf(name: str) -> bool:
     """Return True if this middleware may replace ROOT_URLCONF for a request, as those for subdomains and tenants do.
 
-    It runs only after the body has arrived, so only its source can tell.
+    A middleware runs only after the body has arrived, so only its source can tell.
     """
     try:
         middleware = import_string(name)

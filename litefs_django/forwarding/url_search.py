@@ -81,7 +81,7 @@ def _may_match(entry: Any, path: str) -> bool:
     match = entry.pattern.regex.search(path)
     if match is None:
         return False
-    # This is a view, or a resolver that may compute its URLs.
+    # The entry is a view, or a resolver that may compute its URLs.
     if type(entry) is not URLResolver:
         return True
     patterns = _loaded_patterns(entry)
@@ -91,7 +91,7 @@ def _may_match(entry: Any, path: str) -> bool:
 def _loaded_patterns(resolver: URLResolver) -> Sequence[Any] | None:
     """Return the patterns that the resolver already has; None if only the site's code can tell.
 
-    Its cached property `url_patterns` would import the URLconf, so this reads only what that has cached. The checks use
+    The cached property `url_patterns` would import the URLconf, so this reads only what that has cached. The checks use
     exact types, because a subclass or a lazy object may run the site's code.
     """
     cached = vars(resolver).get("url_patterns")

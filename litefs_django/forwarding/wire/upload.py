@@ -188,7 +188,7 @@ def remove_abandoned() -> None:
     for body in _unfinished_bodies():
         # An empty file may be so new that its owner has not locked it yet.
         if body.size:
-            # Its owner is alive, or the directory is read-only.
+            # The owner is alive, or the directory is read-only.
             with suppress(OSError), open(body.path, "rb") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 os.unlink(body.path)
