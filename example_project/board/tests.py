@@ -118,7 +118,7 @@ class UploadTests(TestCase):
         self.assertEqual(response["Content-Disposition"], 'inline; filename="One_pixel.PNG"')
 
     def test_other_files_are_downloaded(self) -> None:
-        for name in ("a.html", "a.svg", "a.xhtml", "a.pdf", "a.js", "a", "a.png.html", "a.htm\u0142"):
+        for name in ("a.html", "a.svg", "a.xhtml", "a.js", "a", "a.png.html", "a.htm\u0142"):
             message = self.post(name, SCRIPT)
 
             self.assertNotContains(self.client.get(reverse("message-list")), f'<img src="{message.attachment.url}"')

@@ -6,6 +6,8 @@ from pathlib import PurePosixPath
 from typing import Any
 from uuid import uuid4
 
+PDF = "application/pdf"
+
 # Types that the browser may display. SVG is missing because it can contain scripts.
 _IMAGE_TYPES = {
     ".apng": "image/apng",
@@ -35,6 +37,7 @@ _MEDIA_TYPES = _IMAGE_TYPES | {
     ".ogv": "video/ogg",
     ".webm": "video/webm",
     ".vtt": "text/vtt",
+    ".pdf": PDF,
 }
 
 
@@ -54,5 +57,5 @@ def image_type(name: str) -> str | None:
 
 
 def media_type(name: str) -> str | None:
-    """Return the content type of a picture, a sound, a video or its subtitles; None for all other files."""
+    """Return the content type of a picture, a sound, a video, its subtitles or a PDF; None for all other files."""
     return _MEDIA_TYPES.get(PurePosixPath(name).suffix.lower())

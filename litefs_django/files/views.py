@@ -29,7 +29,7 @@ from litefs_django.directories.publishing import served_path
 from litefs_django.files import shared_reads
 from litefs_django.files.chunk_reader import BLOCK_SIZE
 from litefs_django.files.models import MediaFile
-from litefs_django.files.names import media_type
+from litefs_django.files.names import PDF, media_type
 from litefs_django.files.shared_storage import SharedStorage
 from litefs_django.files.storage import open_file
 from litefs_django.forwarding.routing import serves_uploads
@@ -38,6 +38,9 @@ _NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EILSEQ, 
 _POLICY = "default-src 'none'; sandbox"
 # In a tab of its own, the browser's player loads the file again from the site. Scripts are still forbidden.
 _PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origin"
+# A browser's viewer keeps a PDF's scripts away from the site. With "sandbox", Safari shows an empty page
+# (https://github.com/adobe/aem-core-wcm-components/issues/2839).
+_PDF_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _SVG_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox"
 
 
@@ -104,6 +107,8 @@ def _respond(
         policy = _SVG_POLICY
     elif content_type and content_type.startswith(("audio", "video")):
         policy = _PLAYER_POLICY
+    elif content_type == PDF:
+        policy = _PDF_POLICY
     filename = PurePosixPath(name).name.rstrip("\n")  # Django does not escape a line break at the end
     headers = {
         "Accept-Ranges": "bytes",
@@ -115,6 +120,8 @@ def _respond(
         # Prevent the browser from guessing another content type, such as HTML.
         "X-Content-Type-Options": "nosniff",
     }
+    if content_type == PDF:
+        headers["X-Frame-Options"] = "SAMEORIGIN"  # Django's default would keep the site's own pages from embedding it
     start = 0
     stop = size
     status = 200

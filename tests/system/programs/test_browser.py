@@ -324,3 +324,43 @@ def test_an_svg_shows_but_runs_no_script(nodes: list[Node], browser: Browser, tm
     browser.open(nodes[0], "/uploads/logo.svg")
     assert browser.chrome.execute_script("return localStorage.hasRun") is None
     wait_until((tmp_path / "logo.svg").exists, "the file is downloaded", timeout=SECONDS)
+
+
+STORE_PDFS = """
+import io
+from django.core.files.storage import default_storage
+default_storage.save("green.pdf", io.BytesIO(b'''%PDF-1.4
+1 0 obj <</Type /Catalog /Pages 2 0 R /OpenAction <</S /JavaScript /JS (localStorage.hasRun = "yes")>> >> endobj
+2 0 obj <</Type /Pages /Kids [3 0 R] /Count 1>> endobj
+3 0 obj <</Type /Page /Parent 2 0 R /MediaBox [0 0 900 900] /Contents 4 0 R>> endobj
+4 0 obj <</Length 26>> stream
+0 1 0 rg 0 0 900 900 re f
+endstream endobj
+trailer <</Root 1 0 R>>
+%%EOF'''))
+default_storage.save("page.pdf", io.BytesIO(b'<!DOCTYPE html><script>localStorage.hasRun = "yes"</script>'))
+"""
+CENTRE_OF_PNG = """
+const bytes = Uint8Array.from(atob(arguments[0]), letter => letter.charCodeAt(0));
+return createImageBitmap(new Blob([bytes])).then(image => {
+    const context = new OffscreenCanvas(image.width, image.height).getContext("2d");
+    context.drawImage(image, 0, 0);
+    return [...context.getImageData(image.width / 2, image.height / 2, 1, 1).data];
+});
+"""
+
+
+@pytest.mark.exhaustive
+def test_a_pdf_shows_but_runs_no_script_on_the_site(nodes: list[Node], browser: Browser) -> None:
+    def is_green() -> bool:
+        screenshot = browser.chrome.get_screenshot_as_base64()
+        return bool(browser.chrome.execute_script(CENTRE_OF_PNG, screenshot) == [0, 255, 0, 255])
+
+    nodes[0].succeed("shell", "--command", STORE_PDFS)
+    browser.open(nodes[1], "/uploads/page.pdf")
+    browser.open(nodes[1], "/uploads/green.pdf")
+    wait_until(is_green, "the PDF is shown", timeout=SECONDS)
+    browser.open(nodes[1], "/admin/login/")
+    assert browser.chrome.execute_script("return localStorage.hasRun") is None
+    browser.chrome.execute_script("document.body.innerHTML = '<iframe src=/uploads/green.pdf width=700 height=700>'")
+    wait_until(is_green, "the PDF is shown in a frame", timeout=SECONDS)

@@ -126,5 +126,15 @@ def test_media_are_shown(name: str, kind: str, client: Client) -> None:
     assert (response["Content-Type"], response["Content-Disposition"].split(";")[0]) == (kind, "inline")
 
 
+def test_a_pdf_is_shown_also_in_a_frame_of_the_site(client: Client) -> None:
+    storage = DatabaseStorage()
+    with override_settings(MIDDLEWARE=["django.middleware.clickjacking.XFrameOptionsMiddleware"]):
+        response = client.get(storage.url(storage.save("menu.PDF", ContentFile(b"<script></script>"))))
+    assert (response["Content-Type"], response["X-Content-Type-Options"]) == ("application/pdf", "nosniff")
+    assert response["Content-Disposition"] == 'inline; filename="menu.PDF"'
+    assert response["Content-Security-Policy"] == "default-src 'none'; style-src 'unsafe-inline'"
+    assert response["X-Frame-Options"] == "SAMEORIGIN"
+
+
 def test_urls_of_names_that_the_pattern_does_not_match() -> None:
     assert [DatabaseStorage().url(name) for name in ("", None, "a\nb")] == ["/media/", "/media/", "/media/a%0Ab"]
