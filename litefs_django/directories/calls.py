@@ -8,7 +8,7 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -39,12 +39,16 @@ class AppliedChange(NamedTuple):
     seconds_until_sweep: float | None
 
 
-def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") -> AppliedChange:
+# Makes one attempt to run a replica's change on the primary. It takes the arguments of `apply`.
+Sender = Callable[[str, str, str, Sequence[Any], bytes], AppliedChange]
+
+
+def run(directory: str, name: str, arguments: Sequence[Any], data: bytes, send: Sender) -> AppliedChange:
     """Call a method of `Changes`. Raise its OSError, EROFS if nothing was saved, or EIO if that is unknown."""
     global _outage_noticed_at
     call = f"{_as_id_prefix(time.time_ns())}-{secrets.token_hex(8)}"
     if not database.is_on_litefs():
-        return _apply(call, directory, name, arguments, data)
+        return apply(call, directory, name, arguments, data)
     timeout = site_conf.get_settings().forwarding_timeout
     deadline = time.monotonic() + timeout
     # While a change waits, Linux blocks lookups in its directory. So only the first ones of an outage wait.
@@ -54,7 +58,9 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
     may_be_saved = False
     while True:
         try:
-            outcome = _attempt(call, directory, name, arguments, data)
+            is_local = node.is_primary() or len(site_conf.get_settings().cluster.data_nodes) == 1
+            attempt = apply if is_local else send
+            outcome = attempt(call, directory, name, arguments, data)
         except (DatabaseError, MountError) as error:
             if isinstance(error.__cause__, DiskFull) and not may_be_saved:
                 raise as_error(errno.ENOSPC) from error
@@ -70,9 +76,7 @@ def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") 
             return outcome
 
 
-def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
-    if node.is_primary() or len(site_conf.get_settings().cluster.data_nodes) == 1:
-        return _apply(call, directory, name, arguments, data)
+def send_to_server(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
     from litefs_django.forwarding import function_caller  # a primary never needs its memory
 
     encoded = base64.b64encode(data).decode()
@@ -82,13 +86,13 @@ def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], dat
 
 def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> AppliedChange:
     """Run a replica's change. Replicas call this function by its dotted path."""
-    return _apply(call, directory, name, arguments, base64.b64decode(encoded))
+    return apply(call, directory, name, arguments, base64.b64decode(encoded))
 
 
 _REMOTE_NAME = function_calls.register(apply_change)
 
 
-def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
+def apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> AppliedChange:
     """Run the change in one transaction, unless the database already has the id `call`."""
     with database.connected() as connection:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:

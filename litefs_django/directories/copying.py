@@ -37,6 +37,8 @@ class Brought:
     conflicts: list[str] = field(default_factory=list)
     failures: dict[str, str] = field(default_factory=dict)
     renamed: dict[str, str] = field(default_factory=dict)  # files whose name was taken, with that of their copy
+    # Each entry that needs no further copy, with the mark that shows it: its own, or the marker of its deleted name.
+    marks: dict[str, str] = field(default_factory=dict)
 
 
 def bring_along(
@@ -112,6 +114,7 @@ class _Batch:
         marks = [mark for file in files for mark in (file.new.mark, marker(file.name))]
         known = self._store.query(lambda tree: tree.find_marks(marks))
         missing = [file for file in files if file.new.mark not in known]
+        self._brought.marks |= {file.name: file.new.mark for file in files if file.new.mark in known}
         has_used_name = any(marker(file.name) in known for file in missing)
         if missing and not has_used_name:
             try:
@@ -121,6 +124,7 @@ class _Batch:
                     raise
             else:
                 self._brought.copied += [file.name for file in missing]
+                self._brought.marks |= {file.name: file.new.mark for file in missing}
                 return
         # Some name is taken, or has been. Each file then gets its own result.
         for file in missing:
@@ -132,7 +136,7 @@ def _bring(store: Store, root: Path, name: str, path: str, brought: Brought) -> 
     try:
         mode = os.lstat(path).st_mode
         if stat.S_ISDIR(mode):
-            _bring_directory(store, name)
+            _bring_directory(store, name, brought)
         elif stat.S_ISLNK(mode):
             _bring_link(store, root, name, path, brought)
         else:
@@ -150,19 +154,6 @@ def _mark(name: str, digest: bytes) -> str:
     return hashlib.sha256(name.encode() + digest).hexdigest()[:32]
 
 
-def fingerprint(directory: str) -> str:
-    """Return a text that changes when a local directory gets anything to bring along."""
-    result = hashlib.sha256()
-    unreadable: dict[str, str] = {}
-    for name, path in _walk(directory, unreadable):
-        result.update(ascii(name).encode())
-        with suppress(OSError):  # `bring_along` reports it
-            status = os.lstat(path)
-            result.update(ascii((status.st_ino, status.st_size, status.st_mtime_ns)).encode())
-    result.update(ascii(unreadable).encode())
-    return result.hexdigest()
-
-
 def _walk(directory: str, failures: dict[str, str]) -> Iterator[tuple[str, str]]:
     """Yield the name and the path of each file, link and empty directory. Add unreadable ones to `failures`."""
 
@@ -178,12 +169,13 @@ def _walk(directory: str, failures: dict[str, str]) -> Iterator[tuple[str, str]]
             yield f"{relative}/{name}".removeprefix("./"), f"{parent}/{name}"
 
 
-def _bring_directory(store: Store, name: str) -> None:
+def _bring_directory(store: Store, name: str, brought: Brought) -> None:
     mark = _mark(f"{name}/", b"")
     if not store.has_mark(mark):
         _refuse_reserved(name)
         make_directories(store, f"/{name}")
         store.change("add_marks", [mark])
+    brought.marks[name] = mark
 
 
 def _bring_link(store: Store, root: Path, name: str, path: str, brought: Brought) -> None:
@@ -194,17 +186,20 @@ def _bring_link(store: Store, root: Path, name: str, path: str, brought: Brought
         return
     stored = links.to_stored(target, root)
     mark = _mark(f"{name}\0", stored)
-    if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
+    if known := store.query(lambda tree: _find_earlier_mark(tree, name, mark)):
+        brought.marks[name] = known
         return
     _refuse_reserved(name)
     make_directories(store, split(f"/{name}")[0])
     with suppress(FileExistsError):  # compare below
         store.add_link(f"/{name}", stored, os.lstat(path).st_mtime_ns, mark)
         brought.copied.append(name)
+        brought.marks[name] = mark
         return
     entry = store.find(f"/{name}")
     if entry is not None and entry.is_link and store.read_link(entry) == stored:
         store.change("add_marks", [mark])
+        brought.marks[name] = mark
     else:
         brought.conflicts.append(name)
 
@@ -217,30 +212,60 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         mark = _mark(name, digest)
-        if store.query(lambda tree: tree.has_mark(mark) or _is_deleted(tree, name)):
+        if known := store.query(lambda tree: _find_earlier_mark(tree, name, mark)):
+            brought.marks[name] = known
             return
         entry = TreeEntry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
-        with suppress(FileExistsError):  # another node has just created it, so compare below
-            if store.find(f"/{name}") is None:
-                put(store, name, file, entry, replaces=NO_FILE, mark=mark)
-                brought.copied.append(name)
-                return
-        if store.find(f"/{name}") is None:
-            store.catch_up(f"/{name}")
-        if stored_digest(store, f"/{name}") == digest:
-            store.change("add_marks", [mark])
-            return
-        # Nodes that have kept their own uploads may have different files with one name. The mount must hide neither.
-        taken = PurePosixPath(name)
-        other = str(taken.with_stem(f"{taken.stem[:_MAX_STEM]}.conflict-{digest.hex()[:16]}"))
-        with suppress(FileExistsError):  # another node has had the same file
-            put(store, other, file, entry, replaces=NO_FILE, mark=mark)
-        brought.renamed[name] = other
+        stored_as = _put_beside_others(store, name, file, entry, digest)
+    brought.marks[name] = mark
+    if stored_as == name:
+        brought.copied.append(name)
+    elif stored_as is not None:
+        brought.renamed[name] = stored_as
 
 
-def _is_deleted(tree: Tree, name: str) -> bool:
-    """Return True if the site has deleted a file with this name, and has stored no new one."""
-    return tree.has_mark(marker(name)) and tree.find(f"/{name}") is None
+def _put_beside_others(store: Store, name: str, file: IO[bytes], entry: TreeEntry, digest: bytes) -> str | None:
+    """Store a file and its mark. Return the name that it has got; None if its own name has the same content."""
+    mark = _mark(name, digest)
+    if _put_if_free(store, name, file, entry, mark):
+        return name
+    if _mark_if_equal(store, name, digest, mark):
+        return None
+    # Nodes that have kept their own uploads may have different files with one name. The mount must hide neither.
+    taken = PurePosixPath(name)
+    other = str(taken.with_stem(f"{taken.stem[:_MAX_STEM]}.conflict-{digest.hex()[:16]}"))
+    # Another node may have had the same file.
+    if _put_if_free(store, other, file, entry, mark) or _mark_if_equal(store, other, digest, mark):
+        return other
+    raise as_error(errno.EEXIST)
+
+
+def _put_if_free(store: Store, name: str, file: IO[bytes], entry: TreeEntry, mark: str) -> bool:
+    if store.find(f"/{name}") is not None:
+        return False
+    try:
+        put(store, name, file, entry, replaces=NO_FILE, mark=mark)
+    except FileExistsError:  # another node has just created it
+        return False
+    return True
+
+
+def _mark_if_equal(store: Store, name: str, digest: bytes, mark: str) -> bool:
+    if store.find(f"/{name}") is None:
+        store.catch_up(f"/{name}")
+    if stored_digest(store, f"/{name}") != digest:
+        return False
+    store.change("add_marks", [mark])
+    return True
+
+
+def _find_earlier_mark(tree: Tree, name: str, mark: str) -> str | None:
+    """Return `mark` if the file has been copied, or its name's marker if the site has deleted that name."""
+    if tree.has_mark(mark):
+        return mark
+    if tree.has_mark(marker(name)) and tree.find(f"/{name}") is None:
+        return marker(name)
+    return None
 
 
 def put(store: Store, name: str, file: IO[bytes], entry: TreeEntry, *, replaces: str | None, mark: str) -> None:

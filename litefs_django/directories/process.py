@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import resource
 import select
@@ -22,19 +21,17 @@ from typing import NamedTuple, NoReturn
 import django
 from django.core.signals import request_started
 
-from litefs_django import node
 from litefs_django.conf import site_conf
-from litefs_django.directories import calls, fuse, handles, replica
+from litefs_django.directories import calls, fuse, handles, replica, supervisor_calls
 from litefs_django.directories.changes import KEEP_REPLACED
 from litefs_django.directories.file_system import FileSystem
-from litefs_django.directories.local_files import bring_along_once
+from litefs_django.directories.local_files import LocalFiles
 from litefs_django.directories.store import Store
 from litefs_django.ipc import shared_mounts
 from litefs_django.ipc.log_format import LevelFormatter
 from litefs_django.system.mount_table import top_mount
 from litefs_django.system.system_calls import limit_free_memory
 from litefs_django.system.threads import Loop
-from litefs_django.system.waiting import wait_for
 
 logger = logging.getLogger("litefs_django.directories")
 
@@ -74,10 +71,14 @@ def run(mounts: Sequence[Mount]) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, ending)
     replica.backlog.publish = _publish_backlog
     replica.backlog.clear()  # of a process that has died
+    try:
+        supervisor_calls.listen()
+    except OSError as error:  # the mounts work without it
+        logger.error("cannot accept the local files of other nodes: %s", error)
     sweeper = _Sweeper()
     _start(sweeper.run)
     for mount in mounts:
-        _start(partial(_serve, mount, Store(mount.name, sweeper.schedule)))
+        _start(partial(_serve, mount, sweeper))
     signal.sigwait(ending)
     for mount in mounts:
         with suppress(OSError):  # litefs_run tries again
@@ -103,15 +104,16 @@ def _start(work: Callable[[], object]) -> None:
     threading.Thread(target=run_or_exit, daemon=True).start()
 
 
-def _serve(mount: Mount, store: Store) -> None:
-    bring_along = partial(bring_along_once, store, mount.path, f"/proc/self/fd/{mount.descriptor}/")
+def _serve(mount: Mount, sweeper: _Sweeper) -> None:
+    store = Store(mount.name, sweeper.schedule)
+    first_copy = Store(mount.name, sweeper.schedule, supervisor_calls.send)
+    local_files = LocalFiles(first_copy, mount.path, f"/proc/self/fd/{mount.descriptor}/")
     with socket.socket(fileno=mount.receiver) as receiver:
         device = _take_over(mount.path, receiver)
     is_new = device is None
-    is_brought = False
     if device is None:
-        # A replica needs the primary's server for this, and that may start only after this node.
-        is_brought = node.is_primary() and bring_along()
+        # The node serves once the mount exists. A new upload could then take the name of a file that is not copied.
+        _share_until(local_files, lambda: local_files.is_copied)
         device = _mount(mount)
     mounted = top_mount(mount.path)
     assert mounted is not None
@@ -125,8 +127,15 @@ def _serve(mount: Mount, store: Store) -> None:
         with socket.socket(fileno=mount.sender) as sender:
             socket.send_fds(sender, [b"-"], [device])
     os.close(device)
-    if not is_brought:
-        wait_for(bring_along, timeout=math.inf, pause=_RETRY_DELAY)
+    # A node must serve reads also without a primary, which it needs to move the originals.
+    _share_until(local_files, lambda: local_files.is_moved)
+
+
+def _share_until(local_files: LocalFiles, is_done: Callable[[], bool]) -> None:
+    while not is_done():
+        local_files.try_to_share()
+        if not is_done():
+            time.sleep(_RETRY_DELAY)
 
 
 def _take_over(path: Path, receiver: socket.socket) -> int | None:

@@ -156,7 +156,7 @@ def _ask(primary: str) -> _Answer:
     global _last_answer
     timeline = _timeline()  # first, so that a failover during the request makes the answer invalid
     began = time.monotonic()
-    positions = _peers().client(primary, _ANSWER_TIMEOUT).positions()
+    positions = peers().client(primary, _ANSWER_TIMEOUT).positions()
     now = time.monotonic()
     txids = {name: position.txid for name, position in positions.items()}
     lifetime = min(_REUSE_FACTOR * (now - began), _MAX_REUSE)
@@ -197,6 +197,6 @@ def _own_txid(name: str = NAME) -> int:
 
 
 @cache
-def _peers() -> Peers:
+def peers() -> Peers:
     config = SupervisorConfig.read(site_conf.get_settings().run_path / "node.json")
     return replace(config.peers, idle={})

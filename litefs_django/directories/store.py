@@ -41,11 +41,17 @@ _next_writer = threading.Lock()  # a semaphore alone would go straight back to a
 
 
 class Store:
-    """The shared directory with this name. `on_outcome` gets the result of each change."""
+    """The shared directory with this name. `on_outcome` gets the result of each change. A replica uses `send`."""
 
-    def __init__(self, name: str, on_outcome: Callable[[calls.AppliedChange], None] = lambda outcome: None) -> None:
+    def __init__(
+        self,
+        name: str,
+        on_outcome: Callable[[calls.AppliedChange], None] = lambda outcome: None,
+        send: calls.Sender = calls.send_to_server,
+    ) -> None:
         self.name = name
         self._on_outcome = on_outcome
+        self._send = send
 
     def observed(self, on_change: Callable[[], None]) -> Store:
         """Return the same directory, which also calls this function after each transaction."""
@@ -54,7 +60,7 @@ class Store:
             self._on_outcome(outcome)
             on_change()
 
-        return Store(self.name, on_outcome)
+        return Store(self.name, on_outcome, self._send)
 
     def catch_up(self, path: str) -> bool:
         """Show what the primary has now at and below this path. Return True if that may have changed anything."""
@@ -188,7 +194,7 @@ class Store:
         with _next_writer:
             _writers.acquire()
         try:
-            outcome = calls.run(self.name, name, arguments, read_data())
+            outcome = calls.run(self.name, name, arguments, read_data(), self._send)
         finally:
             _writers.release()
         self._on_outcome(outcome)

@@ -20,9 +20,13 @@ from litefs_django.system.threads import run_in_thread
 MAX_FILE_SIZE = 1 << 30  # bytes
 
 SOURCE = "litefs_directory"  # in the mount table
-# Files in RUN_PATH, whose mtime is a time.monotonic_ns(): of the last change, and of the first copy's last progress.
+# Files in RUN_PATH, whose mtime is a time.monotonic_ns().
 _LAST_CHANGE = "directories_changed"
-COPYING = "directories_copying"
+COPYING = "directories_copying"  # the first copy has made progress
+NEW_FILES = "directories_new_files"  # the first copy has found a file that the cluster lacks
+
+CONTROL_DIRECTORY = "directories"  # in RUN_PATH; has the control socket of the process that serves the mounts
+CHANGE_TIMEOUT = 30.0  # seconds for that process to answer
 
 _SEAL_OPTIONS = {b"ro", b"nosuid", b"nodev", b"noexec"}
 _BACKLOG = "directories_backlog"  # in RUN_PATH; a symbolic link to a TXID, which all users can read in one call
@@ -104,7 +108,7 @@ def set_writable(directory: str | int, *, is_writable: bool) -> None:
 
 
 def record_change(run_path: Path, name: str = _LAST_CHANGE) -> None:
-    """Record the time of a change to a shared directory, or with COPYING of the copy's progress. Raise OSError."""
+    """Record the time of a change to a shared directory, or of the event with this name. Raise OSError."""
     path = run_path / name
     now = time.monotonic_ns()
     try:

@@ -175,10 +175,10 @@ def _adopt(cluster: Cluster, count: int, steps: _Steps) -> None:
     _fill(owner.media, count, MEAN_SIZE)
     with steps.timed("First copy, until all nodes have it", primary):
         owner.start("--migrate")
-        owner.wait_for(lambda: owner.found("local files into"), "the files are copied", timeout=TIMEOUT)
+        owner.wait_for(lambda: owner.found("moved the originals"), "the files are copied", timeout=TIMEOUT)
         _wait_equal(cluster)
     owner.stop()
-    _empty(owner.media)  # to save disk space
+    _empty(owner.data / "originals")  # to save disk space
     _start(owner)
     cluster.wait_for(lambda: all(map(_is_ready, cluster.nodes)), "all are ready", timeout=TIMEOUT)
     primary = cluster.wait_settled()

@@ -21,7 +21,7 @@ def test_the_files_of_all_nodes_are_shared(make_cluster: MakeCluster) -> None:
     names = sorted(node.name for node in cluster.nodes)
     (cluster.replica.media / "new").write_text("new")
     for node in cluster.nodes:
-        node.wait_for(lambda node=node: len(list(node.media.iterdir())) == 8, "it has all files")
+        assert len(list(node.media.iterdir())) == 8
         assert sorted(path.read_text() for path in node.media.glob("different*.txt")) == names
         assert [(node.media / name).read_text() for name in (*names, "same.txt")] == ["own", "own", "own", "same"]
 

@@ -16,10 +16,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from litefs_django.cluster.peers.control import ProgressCallback
+from litefs_django.cluster.peers.control import Handler, ProgressCallback, ask
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.ipc import shared_mounts
 from litefs_django.supervisor.processes.children import GRACE, ChildProcess, ProcessManager, RestartedProcess
+from litefs_django.supervisor.processes.first_copy import FirstCopy
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.supervisor.watch import Watch
 from litefs_django.system.errors import SupervisorError
@@ -36,7 +37,7 @@ _MOUNT_TIMEOUT = 60.0  # without progress
 
 
 class SharedDirectories:
-    """Runs the processes that serve the shared directories. Except for `share` and `problems`, main thread only.
+    """Runs the processes that serve the shared directories. Except for the handlers and `problems`, main thread only.
 
     One process serves the directories of the settings. Those that a deploy adds get another, until a restart.
     """
@@ -49,13 +50,30 @@ class SharedDirectories:
         self._wanted: Mapping[Path, str] = {}
         self._lock = threading.Lock()
         self._processes: list[_DirectoryProcess] = []
+        self._first_copy = FirstCopy(config)
+
+    def handlers(self) -> dict[str, Handler]:
+        return {"share": self.share, "first_copy": self._first_copy.show, "change_files": self._pass_on_change}
 
     def mount(self) -> Iterator[str]:
-        """Yield the status until the directories of the settings work. Raise SupervisorError."""
+        """Yield the status until the configured directories work, and have all files. Raise SupervisorError."""
         with self._lock:
             self._wanted = {**self._wanted, **self._configured}
         while not self._are_working(self._configured):
             yield "waiting for the shared directories"
+        yield from self._first_copy.wait_for_others()
+
+    def _pass_on_change(self, request: Mapping[str, Any], report: ProgressCallback) -> Any:
+        """Let this node's process run a change of another node's first copy (directories/supervisor_calls.py)."""
+        directory = self._config.run_path / shared_mounts.CONTROL_DIRECTORY
+        try:
+            return ask(
+                directory, "change_files", timeout=shared_mounts.CHANGE_TIMEOUT, attachment=request["attachment"]
+            )
+        except SupervisorError as error:
+            if self._first_copy.is_serving:
+                return None
+            raise SupervisorError(f"{self._config.name} cannot save files yet.") from error
 
     def share(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
         """Handle a request for further directories. Return when they work. Thread-safe. Raise SupervisorError."""

@@ -26,7 +26,6 @@ from tests.support.health import wait_until_healthy
 from tests.support.machine import ROOT
 from tests.support.markdown import code_after
 from tests.support.node import Node
-from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
 from tests.unit.directories.conftest import write_version_1
 
@@ -98,27 +97,6 @@ def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
         assert node.fetch("GET", "/litefs/serving").status == 503
         node.wait_for(lambda: read(node.media / "a") == "kept", "the mount is back")
     node.wait_ready()
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
-def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election: str) -> None:
-    cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
-    for node in cluster.nodes:
-        (node.media / "in git").mkdir(parents=True)
-        (node.media / "in git/default.png").write_text("of all")
-        (node.media / node.name).write_text("own")
-    cluster.start()
-    expected = ["in git", *(node.name for node in cluster.nodes)]
-    cluster.wait_for(lambda: all(sorted(os.listdir(it.media)) == expected for it in cluster.nodes), "all have all")
-    replica = cluster.replica
-    (replica.media / "in git/default.png").unlink()
-    assert local_files(replica) == ["in git/default.png", replica.name], "the originals stay"
-    (replica.media / "in git/default.png").touch()
-    (replica.media / "later").write_text("written while the node was stopped")
-    cluster.start()
-    cluster.wait_for(lambda: read(cluster.primary.media / "later"), "the new file is there")
-    assert os.listdir(replica.media / "in git") == []
 
 
 @pytest.mark.slow

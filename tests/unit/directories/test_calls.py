@@ -13,7 +13,7 @@ def test_a_repeated_call_needs_no_space(store: Store, monkeypatch: pytest.Monkey
     """ENOSPC means that nothing was saved. The free space is faked, because it has to end between two attempts."""
 
     def store_file(call: str) -> None:
-        calls._apply(call, store.name, "store", [f"/{call}", call, 1, 0o100644, 0, None], b"x")
+        calls.apply(call, store.name, "store", [f"/{call}", call, 1, 0o100644, 0, None], b"x")
 
     store_file("first")
     monkeypatch.setattr(calls, "free_space", lambda path: 0)

@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 
 from litefs_django.deploy import layout
-from litefs_django.directories import copying, database, links, local_files
+from litefs_django.directories import copying, database, links
 from litefs_django.directories.store import Store
 from tests.support.damage import execute
-from tests.unit.directories.conftest import content_of
 
 
 @pytest.fixture
@@ -84,19 +83,6 @@ def test_the_first_copy_writes_through_no_link(store: Store, local: Path, tmp_pa
     store.add_link("/d", bytes(tmp_path), 0)
     assert list(copying.bring_along(store, local).failures) == ["d/a"]
     assert not (tmp_path / "a").exists()
-
-
-def test_links_that_an_earlier_release_has_left_out(store: Store, local: Path, tmp_path: Path) -> None:
-    (local / "link").symlink_to("d/a")
-    assert local_files.bring_along_once(store, local, f"{local}/")
-    for table, condition in (("entries", "name = 'link'"), ("marks", "length(mark) = 32")):
-        execute(tmp_path / database.NAME, f"DELETE FROM litefs_{table} WHERE {condition}")
-    fingerprint = copying.fingerprint(f"{local}/")
-    store.change("add_marks", [fingerprint[:32]])
-    (record,) = tmp_path.glob("brought-*")
-    record.write_text(f'{fingerprint}\n{{"link": "it is a link, a pipe or a device"}}')
-    assert local_files.bring_along_once(store, local, f"{local}/")
-    assert content_of(store, "/link") == b"d/a"
 
 
 def test_an_export_writes_through_no_link(store: Store, local: Path, tmp_path: Path) -> None:

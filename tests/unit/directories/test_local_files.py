@@ -13,8 +13,10 @@ import pytest
 
 from litefs_django.directories import calls, copying, database, local_files
 from litefs_django.directories.database import CHUNK_SIZE
+from litefs_django.directories.local_files import LocalFiles
 from litefs_django.directories.store import PART_SIZE, Store
 from litefs_django.ipc import shared_mounts
+from tests.support.damage import execute
 from tests.unit.directories.conftest import content_of
 
 
@@ -25,20 +27,14 @@ def local(tmp_path: Path) -> Path:
     return path
 
 
+def try_to_share(store: Store, local: Path) -> LocalFiles:
+    files = LocalFiles(store, local, f"{local}/")
+    files.try_to_share()
+    return files
+
+
 def start(store: Store, local: Path) -> None:
-    assert local_files.bring_along_once(store, local, f"{local}/")
-
-
-def test_old_files_are_moved_in_between_two_starts(store: Store, local: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old = local.with_name("old")
-    old.mkdir()
-    (old / "a").write_text("a")
-    an_hour_later = time.time_ns() + 3600 * 10**9
-    monkeypatch.setattr(time, "time_ns", lambda: an_hour_later)
-    start(store, local)
-    old.rename(local / "old")
-    start(store, local)
-    assert content_of(store, "/old/a") == b"a"
+    assert try_to_share(store, local).is_moved
 
 
 def test_an_empty_directory_is_brought_along_once(store: Store, local: Path) -> None:
@@ -96,27 +92,88 @@ def test_an_interrupted_copy_continues(store: Store, local: Path, monkeypatch: p
     monkeypatch.setattr(copying, "_BATCH_FILES", 2)
     with monkeypatch.context() as patch:
         patch.setattr(calls, "run", Mock(wraps=calls.run, side_effect=[DEFAULT, OSError(errno.EROFS, "")]))
-        assert not local_files.bring_along_once(store, local, f"{local}/")
+        assert not try_to_share(store, local).is_copied
+    assert sorted(os.listdir(local)) == list(contents)
     assert copying.bring_along(store, local).copied == ["c", "d", "e"]
     assert stored(store) == contents
 
 
-def test_a_link_to_an_outer_directory_is_reported_at_each_start_without_another_copy(
-    store: Store, local: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_file_that_is_not_shared_stays_and_is_reported_at_each_start(
+    store: Store, local: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (local / "link").symlink_to(local.parent)
     start(store, local)
-    monkeypatch.delattr(copying, "bring_along")
     start(store, local)
     assert caplog.text.count("'link' in") == 2
 
 
-def test_the_record_outlives_the_database(store: Store, local: Path) -> None:
-    fill(local, {"a": b"a"})
+def test_each_kind_of_original_is_moved_aside(store: Store, local: Path, tmp_path: Path) -> None:
+    fill(tmp_path / "other", {"same": b"1", "different": b"1", "deleted": b"1"})
+    copying.bring_along(store, tmp_path / "other")
+    store.change("remove", "/deleted", False)
+    contents = {"same": b"1", "different": b"2", "deleted": b"2", "d/new": b"2", "large": bytes(PART_SIZE + 1)}
+    fill(local, contents)
+    (local / "link").symlink_to("d/new")
+    (local / "empty").mkdir()
     start(store, local)
-    with database.plain_file(local.with_name("new.sqlite3")):
-        start(store, local)
-        assert stored(store) == {"a": b"a"}
+    assert os.listdir(local) == []
+    kept = tmp_path / "originals" / store.name
+    assert {name: (kept / name).read_bytes() for name in contents} == contents
+    assert os.readlink(kept / "link") == "d/new"
+
+
+def test_the_originals_of_an_earlier_release_are_moved_aside(store: Store, local: Path, tmp_path: Path) -> None:
+    fill(local, dict.fromkeys(["kept", "deleted", "changed"], b"old"))
+    copying.bring_along(store, local)  # up to format 11, the originals stayed
+    store.change("remove", "/deleted", False)
+    store.change("store", "/changed", "id", 0, 0o100644, 0, None)
+    began = time.monotonic()
+    start(store, local)
+    assert (os.listdir(local), stored(store)) == ([], {"kept": b"old", "changed": b""})
+    assert not shared_mounts.has_changed_since(tmp_path, began, shared_mounts.NEW_FILES)
+
+
+def test_originals_stay_until_a_commit_confirms_them(
+    store: Store, local: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(local, {"a": b"a"})
+    copying.bring_along(store, local)
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "run", Mock(side_effect=OSError(errno.EIO, "")))
+        files = try_to_share(store, local)
+    assert (files.is_copied, files.is_moved, os.listdir(local)) == (True, False, ["a"])
+    files.try_to_share()
+    assert (files.is_moved, os.listdir(local)) == (True, [])
+
+
+def test_a_file_that_a_failover_has_lost_is_copied_again(
+    store: Store, local: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = calls.run
+
+    def run_after_loss(directory: str, name: str, *rest: Any) -> calls.AppliedChange:
+        if name == "add_marks":
+            for table in ("entries", "marks"):
+                execute(tmp_path / database.NAME, f"DELETE FROM litefs_{table}")
+        return run(directory, name, *rest)
+
+    fill(local, {"a": b"a"})
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "run", run_after_loss)
+        files = try_to_share(store, local)
+    assert (files.is_copied, os.listdir(local)) == (False, ["a"])
+    files.try_to_share()
+    assert (files.is_moved, stored(store)) == (True, {"a": b"a"})
+
+
+def test_an_original_that_cannot_be_moved_is_reported(
+    store: Store, local: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    fill(local, {"a": b"a"})
+    (tmp_path / "originals").touch()
+    start(store, local)
+    assert (os.listdir(local), stored(store)) == (["a"], {"a": b"a"})
+    assert "cannot move 1 originals" in caplog.text
 
 
 def test_progress_within_a_large_file(
@@ -126,7 +183,7 @@ def test_progress_within_a_large_file(
     monkeypatch.setattr(local_files, "_REPORT_INTERVAL", 0)
     caplog.set_level("INFO")
     start(store, local)
-    assert caplog.text.count("0 of 1") == 4
+    assert caplog.text.count("0 of 1") == 5  # also after the move
 
 
 def test_progress(
@@ -139,3 +196,4 @@ def test_progress(
     start(store, local)
     assert f"copying the local files of {local}: 1 of 2" in caplog.messages
     assert shared_mounts.has_changed_since(tmp_path, began, shared_mounts.COPYING)
+    assert shared_mounts.has_changed_since(tmp_path, began, shared_mounts.NEW_FILES)

@@ -90,7 +90,7 @@ def test_an_answer_serves_until_a_row_may_name_a_newer_file(monkeypatch: pytest.
     positions = {name: SimpleNamespace(txid=txid) for name, txid in own.items()}
     clock = iter([0.0, 0.1, 1.2 if change == "time" else 1.0])
     monkeypatch.setattr(replica, "time", SimpleNamespace(monotonic=lambda: next(clock)))
-    monkeypatch.setattr(replica, "_peers", Mock(**{"return_value.client.return_value.positions": lambda: positions}))
+    monkeypatch.setattr(replica, "peers", Mock(**{"return_value.client.return_value.positions": lambda: positions}))
     monkeypatch.setattr(replica, "_own_txid", lambda name=database.NAME: own.get(name, 0))
     monkeypatch.setattr(replica, "_last_answer", None)
     monkeypatch.setattr(node, "timeline", lambda: 1)

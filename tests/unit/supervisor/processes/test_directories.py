@@ -18,8 +18,12 @@ from litefs_django.supervisor.watch import Watch
 from litefs_django.system.errors import SupervisorError
 
 
+def config_of(run_path: Path, **paths: Path) -> Any:
+    return SimpleNamespace(directories=paths, run_path=run_path, data_path=run_path, others=[], is_bootstrap=False)
+
+
 def with_directories(**paths: Path) -> SharedDirectories:
-    config: Any = SimpleNamespace(directories=paths, run_path=Path(os.devnull))
+    config = config_of(Path("/nonexistent"), **paths)
     children: Any = None  # no process starts
     return SharedDirectories(config, children)
 
@@ -64,7 +68,7 @@ def test_a_failed_start_leaves_the_directories_writable_and_closed(
         (tmp_path / "b").touch()
     elif step == "seal":
         monkeypatch.setattr(shared_mounts, "seal", seal_and_fail)
-    config: Any = SimpleNamespace(directories={"a": tmp_path / "a", "b": tmp_path / "b"}, run_path=tmp_path)
+    config = config_of(tmp_path, a=tmp_path / "a", b=tmp_path / "b")
     directories = SharedDirectories(config, Mock())
     next(directories.mount())
     with pytest.raises(RuntimeError if step == "thread" else SupervisorError):
@@ -87,7 +91,7 @@ def test_a_deploy_waits_while_the_first_copy_makes_progress(tmp_path: Path, monk
     clock = SimpleNamespace(monotonic=lambda: now[0], monotonic_ns=lambda: int(now[0] * 1e9), sleep=sleep)
     for module in ("supervisor.processes.directories", "ipc.shared_mounts"):
         monkeypatch.setattr(f"litefs_django.{module}.time", clock)
-    config: Any = SimpleNamespace(directories={}, run_path=tmp_path)
+    config = config_of(tmp_path)
     reports: list[str] = []
     with pytest.raises(SupervisorError, match="cannot be mounted"):
         SharedDirectories(config, config).share({"directories": {"a": "/a"}}, reports.append)
