@@ -25,6 +25,7 @@ from litefs_django.directories.database import NAME
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.errors import LiteFSApiError, MountError
+from litefs_django.system.waiting import wait_for
 
 # Seconds.
 _REPLICATION_TIMEOUT = 0.25  # for replication, before the primary is asked
@@ -185,6 +186,11 @@ def show(txid: int, keys: Iterable[str], timeout: float) -> bool:
             return False
         time.sleep(node.PAUSE)
     return True
+
+
+def wait_for_replication(txid: int) -> None:
+    """Return once this node has the transaction, or after a few seconds."""
+    wait_for(lambda: _own_txid() >= txid, _CATCH_UP_TIMEOUT, node.PAUSE)
 
 
 def _own_txid(name: str = NAME) -> int:

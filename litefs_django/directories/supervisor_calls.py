@@ -46,7 +46,10 @@ def send(call: str, directory: str, name: str, arguments: Sequence[Any], data: b
         return calls.send_to_server(call, directory, name, arguments, data)
     if "errno" in result:
         raise as_error(result["errno"])
-    return calls.AppliedChange(*result["applied"])
+    outcome = calls.AppliedChange(*result["applied"])
+    # Otherwise, the store would soon ask the primary's server for the change, and wait for that in vain.
+    replica.wait_for_replication(outcome.txid)
+    return outcome
 
 
 def listen() -> None:

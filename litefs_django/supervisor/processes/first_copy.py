@@ -39,7 +39,7 @@ _CHECK_TIMEOUT = 30.0  # for a node to find a new file among its local ones
 
 
 class CopyState(StrEnum):
-    """How far a node is with its local files. Nodes send these to each other."""
+    """A node's progress with its local files. Nodes send these to each other."""
 
     CHECKING = auto()  # it has local files, which the cluster may have already
     COPYING = auto()
