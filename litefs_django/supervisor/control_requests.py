@@ -78,7 +78,7 @@ class ControlRequests:
         handlers: dict[str, Handler] = {
             "status": self._status,
             "report": self.health.reports.receive,
-            "share": self.directories.share,
+            **self.directories.handlers(),
             "promote": self._promote,
             "keep_role": lambda request, report: self.cycle.keep_role(),
             "leaving": lambda request, report: self.primary_history.expect_change(request["node"], request["defect"]),

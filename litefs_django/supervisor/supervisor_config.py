@@ -56,6 +56,7 @@ class SupervisorConfig(ConfigFile):
     databases: tuple[str, ...] = ()
     directories: Mapping[str, Path] = field(default_factory=dict)  # the shared ones, by name
     directory_settings: str = ""  # Django's settings for their process, as JSON
+    is_bootstrap: bool = False  # the node waits for no other one
     litefs: Command = ()
     litefs_as_replica: Command = ()  # a LiteFS that never becomes the primary
     search_path: str = ""  # PATH with fusermount3

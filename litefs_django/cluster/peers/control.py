@@ -6,6 +6,8 @@ One request per connection, each message one line of JSON:
     <- {"progress": "waiting for web2 to catch up"}     any number of these
     <- {"done": "web2 is the primary now."}             or {"error": "..."}
 
+A request with `"attachment": N` is followed by N bytes, which its handler gets in place of that number.
+
 `status` returns a SupervisorStatus as JSON, `promote` and `stop` return a sentence, `stop` before the node has
 stopped. Supervisors also ask each other, through the relays. They mark a `promote` as `forwarded`, so that
 it is not forwarded again. Unless it is `automatic`, the new primary then gets `keep_role`.
@@ -41,6 +43,7 @@ PROMOTE_TIMEOUT = 30.0  # seconds between two messages; longer than any step of 
 CATCH_UP_TIMEOUT = 30.0  # seconds that a switchover waits for a node that lags
 
 _MAX_MESSAGE = 64 << 10  # bytes
+_MAX_ATTACHMENT = 16 << 20
 _CLIENT_TIMEOUT = 5.0  # seconds to send a request, and to receive the answer
 _MAX_CLIENTS = 8
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: the ids of the process, the user and the group (unix(7))
@@ -137,7 +140,7 @@ def _peer_ids(connection: socket.socket) -> tuple[int, int]:
 def _read_request(client: socket.socket) -> Mapping[str, Any]:
     # Read before refusing: a socket closed with unread data loses the answer.
     try:
-        line = _read_line(client)
+        line, rest = _read_line(client)
     except OSError as error:
         raise SupervisorError(f"Cannot read the request: {error}.") from error
     _, user = _peer_ids(client)
@@ -149,10 +152,27 @@ def _read_request(client: socket.socket) -> Mapping[str, Any]:
         request = None
     if not isinstance(request, dict):
         raise SupervisorError("A request must be a JSON object on one line.")
+    if "attachment" in request:
+        request["attachment"] = _read_attachment(client, request["attachment"], rest)
     return request
 
 
-def _read_line(client: socket.socket) -> bytes:
+def _read_attachment(client: socket.socket, size: object, start: bytes) -> bytes:
+    if not isinstance(size, int) or not len(start) <= size <= _MAX_ATTACHMENT:
+        raise SupervisorError(f"A request's attachment must have its stated size, and at most {_MAX_ATTACHMENT} bytes.")
+    client.settimeout(_CLIENT_TIMEOUT)
+    try:
+        with client.makefile("rb") as stream:
+            attachment = start + stream.read(size - len(start))
+    except OSError as error:
+        raise SupervisorError(f"Cannot read the request: {error}.") from error
+    if len(attachment) < size:
+        raise SupervisorError("The request's attachment is incomplete.")
+    return attachment
+
+
+def _read_line(client: socket.socket) -> tuple[bytes, bytes]:
+    """Return the first line, and what has been received after it."""
     # One deadline for the whole line: a client that sends byte by byte must not occupy a slot.
     deadline = time.monotonic() + _CLIENT_TIMEOUT
     line = b""
@@ -162,7 +182,8 @@ def _read_line(client: socket.socket) -> bytes:
         if not received:
             break
         line += received
-    return line.partition(b"\n")[0]
+    first, _, rest = line.partition(b"\n")
+    return first, rest
 
 
 def _encode(message: Mapping[str, Any]) -> bytes:
@@ -250,7 +271,11 @@ def ask_to_accept_loss(peers: Peers, name: str, report: ProgressCallback) -> str
 
 
 def _send_request(server: socket.socket, request: Mapping[str, Any], report: ProgressCallback) -> Any:
-    server.sendall(_encode({"version": VERSION, **request}))
+    message = {"version": VERSION, **request}
+    attachment = request.get("attachment", b"")
+    if "attachment" in request:
+        message["attachment"] = len(attachment)
+    server.sendall(_encode(message) + attachment)
     with server.makefile("rb") as lines:
         for line in lines:
             answer = json.loads(line)

@@ -62,8 +62,10 @@ _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 # Requests to another node's supervisor.
 CONTROL_REQUESTS = {
     "accept_data_loss",
+    "change_files",
     "check",
     "commands",
+    "first_copy",
     "job_claim",
     "keep_role",
     "leaving",

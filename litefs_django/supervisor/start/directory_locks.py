@@ -36,7 +36,7 @@ _FILES = {
         "dbs",
         re.compile(
             r"\.?alerts\.json.*|bin|brought-\w+|clusterid|damaged|interrupted|replaced|raft|tmp|unreplicated"
-            r"|lost\+found"
+            r"|\.?awaited.*|originals|lost\+found"
         ),
     ),
     "RUN_PATH": (

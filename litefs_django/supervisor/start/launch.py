@@ -91,6 +91,7 @@ def prepare(
         databases=tuple(database.name for database in settings.all_databases),
         directories=directories,
         directory_settings=directory_settings,
+        is_bootstrap=is_bootstrap,
         litefs=_mount_command(litefs, settings.run_path / LITEFS_CONFIG),
         litefs_as_replica=_mount_command(litefs, settings.run_path / _REPLICA_CONFIG),
         search_path=os.environ.get("PATH", os.defpath),

@@ -268,6 +268,7 @@ async def test_other_control_requests_are_refused(line: bytes, tmp_path: Path) -
 def test_names_of_control_requests() -> None:
     """Supervisors of other releases send the same."""
     expected = """
-        accept_data_loss check commands job_claim keep_role leaving promote secret_keys starts_jobs status unreachable
+        accept_data_loss change_files check commands first_copy job_claim keep_role leaving promote secret_keys
+        starts_jobs status unreachable
     """
     assert set(expected.split()) == CONTROL_REQUESTS
