@@ -124,7 +124,7 @@ def read(run_path: Path) -> Overload:
 def _remove_expired(directory: Path) -> None:
     for path in directory.iterdir():
         with suppress(OSError):
-            if _is_expired(path):
+            if path.name != _WORKER_TIMEOUT and _is_expired(path):
                 path.unlink()
 
 

@@ -120,6 +120,9 @@ def test_a_silent_server_has_as_much_time_as_gunicorn_gives_it(
     if timeout:
         (tmp_path / overload.DIRECTORY).mkdir()
         overload.record_worker_timeout(tmp_path, timeout)
+        for path in (tmp_path / overload.DIRECTORY).iterdir():
+            os.utime(path, (0, 0))
+        overload.read(tmp_path)  # removes old reports
     monkeypatch.setattr(server.probe._client._checks, "ask", Mock(side_effect=TimeoutError))
     assert server.seconds_until_handover() == seconds
 
