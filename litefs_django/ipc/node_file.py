@@ -10,7 +10,7 @@ replaces it with a new file. It has these words (shared_words.py):
     4  lease heartbeat     time of the lease process's last heartbeat
     5  lease holder        `name_digest` of the node that holds the lease, or 0
     6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start, or 0
-    7  stopping            1 from the beginning of a planned stop
+    7  stopping            1 from the beginning of a planned stop, and 2 once its server must end
     8  voting              1 once this node votes, or if it is alone or not a member; 2 is added while its role as the
                            primary has to be confirmed
     9  waiting since       time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown
@@ -66,6 +66,8 @@ _HISTORY = 10
 _ROLE_CHANGES = 11
 _STALLED = 12
 _NO_PRIMARY = 13
+
+_SERVER_ENDS = 2  # a value of the word "stopping"
 
 # The bits of the word "voting".
 _IS_VOTING = 1
@@ -190,6 +192,10 @@ class NodeFileWriter:
     def mark_stopping(self) -> None:
         """Make the health checks return 503, except `liveness`."""
         self._words[_STOPPING] = 1
+
+    def mark_server_ending(self) -> None:
+        """Tell the server's workers that none will follow them."""
+        self._words[_STOPPING] = _SERVER_ENDS
 
     def close(self) -> None:
         """Mark LiteFS as down and remove the file."""
@@ -320,6 +326,10 @@ class NodeFile:
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""
         return bool(self._read_current(_STOPPING))
+
+    def is_server_ending(self) -> bool:
+        """Return True once a planned stop has reached the server. Before, a worker may end for another reason."""
+        return self._read_current(_STOPPING) == _SERVER_ENDS
 
     def is_voting(self) -> bool:
         """Return False after a start until this node votes, or only lacks a connection to do so."""

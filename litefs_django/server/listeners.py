@@ -38,7 +38,7 @@ def is_last_listener(worker: Any) -> bool:
     if any(address.startswith("fd://") for address in worker.cfg.bind) or not _list_tcp(worker):
         return False
     with suppress(ImproperlyConfigured):  # the middleware reports it
-        return site_conf.is_enabled_in_settings() and NodeFile(site_conf.get_settings().run_path).is_stopping()
+        return site_conf.is_enabled_in_settings() and NodeFile(site_conf.get_settings().run_path).is_server_ending()
     return False
 
 

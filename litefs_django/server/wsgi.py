@@ -32,6 +32,7 @@ class Worker(gthread.ThreadWorker):
     _gate: Gate
     _reuse: Reuse
     _next_heartbeat = 0.0
+    _has_closed_listeners = False
 
     def load_wsgi(self) -> None:
         super().load_wsgi()
@@ -57,8 +58,9 @@ class Worker(gthread.ThreadWorker):
     def set_accept_enabled(self, enabled: bool) -> None:
         """Close the listeners when the node stops. gunicorn would keep them until its last response has ended."""
         super().set_accept_enabled(enabled)
-        if self.alive or not listeners.is_last_listener(self):
+        if enabled or self.alive or self._has_closed_listeners or not listeners.is_last_listener(self):
             return
+        self._has_closed_listeners = True
         listeners.stop_handshakes(self)
         time.sleep(listeners.LAST_HANDSHAKES)
         for listener in self.sockets:

@@ -239,6 +239,7 @@ class Supervisor:
         deadline = time.monotonic() + self._config.stop_timeout
         yield from self._drain()
         yield from self._clean_stop.step_down((deadline - time.monotonic()) / 2, defect)
+        self._node_file.mark_server_ending()
         if self._app.child is not None:
             yield from self._stop_processes(self._app.child, deadline=deadline - LITEFS_TIME)
         yield from self._directories.stop()

@@ -100,6 +100,15 @@ def test_handle_answers_one_request(worker: Any, connection: Any, client: socket
     assert connection.parser.unreader.buf.getvalue() == b"GET /next"
 
 
+def test_a_stopping_worker_says_when_it_accepts_no_more(worker: Any) -> None:
+    with patch.object(base.Worker, "init_process"):
+        worker.init_process()
+    worker.alive = False
+    with patch.object(worker, "set_accept_enabled", wraps=worker.set_accept_enabled) as set_accept_enabled:
+        worker.run()
+    assert [each.args for each in set_accept_enabled.call_args_list] == [(True,), (False,)]
+
+
 def test_data_ready_skips_the_wait(connection: Any) -> None:
     assert not connection.wait_for_data(0)
     connection.data_ready = True

@@ -28,7 +28,7 @@ def test_only_new_handshakes_stop() -> None:
     ("bind", "family", "is_stopping", "expected"),
     [
         ("0.0.0.0:8000", socket.AF_INET, True, True),
-        pytest.param("0.0.0.0:8000", socket.AF_INET, False, False, id="a reload"),
+        pytest.param("0.0.0.0:8000", socket.AF_INET, False, False, id="a reload, or a worker at its max_requests"),
         pytest.param("fd://3", socket.AF_INET, True, False, id="systemd keeps the socket"),
         pytest.param("127.0.0.1:8000", socket.AF_UNIX, True, False, id="a deployed site"),
     ],
@@ -37,5 +37,5 @@ def test_a_listener_that_outlasts_the_worker_stays_open(
     monkeypatch: pytest.MonkeyPatch, bind: str, family: int, is_stopping: bool, expected: bool
 ) -> None:
     monkeypatch.setattr(listeners, "site_conf", Mock())
-    monkeypatch.setattr(listeners, "NodeFile", lambda path: Mock(is_stopping=lambda: is_stopping))
+    monkeypatch.setattr(listeners, "NodeFile", lambda path: Mock(is_server_ending=lambda: is_stopping))
     assert listeners.is_last_listener(Mock(cfg=Mock(bind=[bind]), sockets=[Mock(family=family)])) is expected
