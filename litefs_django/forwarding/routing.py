@@ -128,25 +128,15 @@ def _saves_session(request: HttpRequest) -> bool:
     return site_conf.writes_session_in_each_request() and settings.SESSION_COOKIE_NAME in request.COOKIES
 
 
-def find_pattern(path: str) -> str:
-    """Return the URL pattern that matches a request's `path_info`, or ""."""
-    match = _resolve(path)
-    return "" if match is None else match.route
-
-
 def _find_view(request: HttpRequest) -> object:
-    match = _resolve(request.path_info)
-    return None if match is None else match.func
-
-
-def _resolve(path: str) -> ResolverMatch | None:
     """Look up the view in ROOT_URLCONF. No middleware has set `request.urlconf` or the language yet."""
-    language = translation.get_language_from_path(path) if settings.USE_I18N else None
+    language = translation.get_language_from_path(request.path_info) if settings.USE_I18N else None
     try:
         with translation.override(language) if language else nullcontext():
-            return resolve(path)
+            match: ResolverMatch = resolve(request.path_info)
     except Resolver404:
         return None
+    return match.func
 
 
 def matches(patterns: Sequence[str], path: str) -> bool:

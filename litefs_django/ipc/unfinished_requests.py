@@ -17,10 +17,14 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
+import threading
 import time
 import zlib
+from collections import Counter
+from collections.abc import Callable
 from contextlib import closing, suppress
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -132,6 +136,56 @@ class RunningRequest(_Locks):
         return self._view is not None and self._is_locked_by_others(_VIEW_GATES + self._view)
 
 
+class WorkOfProcess:
+    """The side of what requests leave running. One view may queue thousands of calls, so all share one descriptor.
+
+    Thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._locks: _Locks | None = None  # while any work counts
+        self._counts = Counter[int]()  # by byte
+        self._mutex = threading.RLock()  # the garbage collector can end work at any moment
+
+    def add(self, run_path: Path, kind: Kind, view: int) -> Callable[[], None]:
+        """Count work that begins now. Return the function to call once at its end. Raise OSError."""
+        # Work that begins together shares a lock, because Linux searches all locks of a file for each call.
+        byte = Work(kind, view, round(time.monotonic(), 1)).byte
+        counts = self._counts
+        with self._mutex:
+            counts[byte] += 1
+            try:
+                self._locks = self._locks or _Locks(run_path)
+                self._locks._lock(byte)
+            except OSError:
+                self._remove(counts, byte)
+                raise
+        return partial(self._remove, counts, byte)
+
+    def _remove(self, counts: Counter[int], byte: int) -> None:
+        with self._mutex:
+            if counts is not self._counts:  # the work is that of the parent process
+                return
+            counts[byte] -= 1
+            if counts[byte]:
+                return
+            del counts[byte]
+            locks = self._locks
+            if locks is not None and counts:
+                locks._unlock(byte)
+            elif locks is not None:
+                self._locks = None
+                locks.close()
+
+    def forget(self) -> None:
+        """Leave the locks to the parent. Call this in a forked child."""
+        if self._locks is not None:
+            os.close(self._locks._descriptor)
+        self._locks = None
+        self._counts = Counter()
+        self._mutex = threading.RLock()
+
+
 class Gate(_Locks):
     """The side of the supervisor. It holds requests back until `close`."""
 
@@ -144,6 +198,9 @@ class Gate(_Locks):
 
     def hold_back_view(self, view: int) -> None:
         self._lock(_VIEW_GATES + view)
+
+    def let_view_through(self, view: int) -> None:
+        self._unlock(_VIEW_GATES + view)
 
     def let_through(self, kind: Kind) -> None:
         self._unlock(_GATES + kind)

@@ -13,7 +13,7 @@ from uvicorn.protocols.utils import ClientDisconnected
 
 from litefs_django import node
 from litefs_django.forwarding.running import left_running
-from litefs_django.ipc.unfinished_requests import Kind, RunningRequest, number_view
+from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -44,7 +44,7 @@ class Consumers:
             return False
         connection = _Connection(send)
         self._connections.add(connection)
-        left_running.note_view(lambda: number_view("WebSocket"))
+        left_running.note_view("WEBSOCKET", scope["path"])
         try:
             await site(scope, receive, connection.send)
         finally:

@@ -6,13 +6,14 @@ task of asyncio.
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, lru_cache, partial, wraps
 from types import MethodType
 from typing import Any
 
@@ -21,36 +22,39 @@ from django.http.response import HttpResponseBase
 
 from litefs_django.conf import site_conf
 from litefs_django.forwarding.running import receivers
-from litefs_django.ipc.unfinished_requests import Kind, RunningRequest
+from litefs_django.forwarding.url_search import find_pattern
+from litefs_django.ipc.unfinished_requests import Kind, WorkOfProcess, number_view
 from litefs_django.jobs.threads import is_sites_function, job_of
 
-# Returns the number of the view that has caused the current code. It stays set after the view, for its response.
-_origin = ContextVar[Callable[[], int] | None]("litefs_django_origin", default=None)
+# The method and the path of the request that has caused the current code. It stays set for the view's response.
+_origin = ContextVar[tuple[str, str] | None]("litefs_django_origin", default=None)
+
+_work = WorkOfProcess()
+os.register_at_fork(after_in_child=_work.forget)
 
 
-def note_view(find_number: Callable[[], int]) -> None:
-    """Count what the current context starts from now on as the work of this view."""
-    _origin.set(find_number)
+def note_view(method: str, path: str) -> None:
+    """Count what the current context starts from now on as the work of this request's view."""
+    _origin.set((method, path))
+
+
+@lru_cache(maxsize=64)
+def find_view(method: str, path: str) -> int:
+    """Return the same number for all requests with this method and view. Run no code of the site."""
+    found = None
+    with suppress(Exception):  # the URLs are not imported, or a pattern is invalid
+        found = find_pattern(path)
+    # Only a middleware may know the view, and such requests must not all wait for each other.
+    return number_view(f"{method} {path if found is None else found[0]}")
 
 
 def count_response(response: HttpResponseBase) -> None:
     """Count the response until it is closed, if the site's code runs until then. Call this before the view's end."""
     is_produced = response.streaming and not isinstance(response, FileResponse)
-    if not is_produced and not receivers.has_finish_receivers():
-        return
-    counted = _count(Kind.RESPONSE)
-    # Middleware before ours may drop the response without closing it.
-    stop_counting = weakref.finalize(response, counted.close)
-    close = response.close
-
-    def close_and_stop_counting() -> None:
-        try:
-            close()
-        finally:
-            stop_counting()
-
-    # One of the response's closers would run too early: before request_finished.
-    response.close = close_and_stop_counting  # type: ignore[method-assign]
+    if is_produced or receivers.has_finish_receivers():
+        # Middleware before ours may drop the response without closing it.
+        stop_counting = weakref.finalize(response, _count(Kind.RESPONSE).close)
+        response._resource_closers.append(partial(receivers.after_finish, stop_counting))  # type: ignore[attr-defined]
 
 
 @cache
@@ -101,11 +105,9 @@ def _start_counted(thread: threading.Thread, start: Callable[[threading.Thread],
 
 def _count(kind: Kind) -> ExitStack:
     """Count work of the current view, until the result is closed."""
-    find_number = _origin.get()
+    origin = _origin.get()
     counted = ExitStack()
-    if find_number is not None:
+    if origin is not None:
         with suppress(OSError):  # litefs_run is not running
-            running = RunningRequest(site_conf.get_settings().run_path, find_number())
-            counted.enter_context(closing(running))
-            running.count_as(kind)
+            counted.callback(_work.add(site_conf.get_settings().run_path, kind, find_view(*origin)))
     return counted

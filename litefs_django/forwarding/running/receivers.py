@@ -30,6 +30,7 @@ _POSTPONED = "litefs_django.postponed"
 _OWN = ("django.", "litefs_django.")
 
 _skips_finish = ContextVar("litefs_django_skips_finish", default=False)
+_after_finish = ContextVar[Callable[[], object] | None]("litefs_django_after_finish", default=None)
 
 
 def track() -> None:
@@ -96,12 +97,30 @@ def has_finish_receivers() -> bool:
     return not all(_is_own(each() if isinstance(each, weakref.ref) else each) for each in references)
 
 
+def after_finish(function: Callable[[], object]) -> None:
+    """Call the function after the site's receivers of request_finished. Call this in a closer of the response."""
+    if has_finish_receivers():
+        _after_finish.set(function)
+    else:
+        function()
+
+
 def prepare_finish(response: HttpResponseBase, *, has_run_here: bool) -> None:
     """Decide about request_finished, which names no request. Django sends it right after it has called the closers."""
     response._resource_closers.append(partial(_skips_finish.set, not has_run_here))  # type: ignore[attr-defined]
 
 
 def _finish(receivers: list[Receiver], /, **arguments: Any) -> None:
+    function = _after_finish.get()
+    _after_finish.set(None)
+    try:
+        _call_at_finish(receivers, arguments)
+    finally:
+        if function is not None:
+            function()
+
+
+def _call_at_finish(receivers: list[Receiver], arguments: dict[str, Any]) -> None:
     if _skips_finish.get():
         # A thread serves one request after another, and not each response passes the middleware.
         _skips_finish.set(False)

@@ -42,6 +42,7 @@ class ViewWait:
         self._began: float | None = None
         self._held_at: float | None = None
         self._closed_at: float | None = None
+        self._durations: dict[int, float] = {}  # by view, the seconds of its slowest work
         self._abandoned: set[Work] = set()
 
     @property
@@ -57,14 +58,13 @@ class ViewWait:
         return _name(work for work in self._list_awaited() if work.start is None or work.start < began)
 
     def find_slow(self) -> str:
-        """Wait for slow work, and hold back new requests for its views. All other views go on."""
+        """Wait for slow work, and hold back new requests for the slowest views. All other views go on."""
         now = time.monotonic()
         if self._held_at is None:
             self._held_at = now
         slow = [work for work in self._list_awaited() if self._age(work, now) > SLOW]
-        for work in slow:
-            if work.view is not None:
-                self.gate.hold_back_view(work.view)
+        if slow:
+            self._hold_back_slowest(slow, now)
         if now > self._held_at + HOLD:
             self._abandoned.update(work for work in slow if work.kind is not Kind.WRITE)
         return _name(work for work in slow if work not in self._abandoned)
@@ -93,6 +93,19 @@ class ViewWait:
 
     def close(self) -> None:
         self.gate.close()
+
+    def _hold_back_slowest(self, slow: list[Work], now: float) -> None:
+        """Let only the slowest views wait. A page that has once taken a second must not wait for a long thread."""
+        for work in slow:
+            if work.view is not None:
+                self._durations[work.view] = max(self._durations.get(work.view, 0.0), self._age(work, now))
+        longest = max(self._age(work, now) for work in slow)
+        for view, duration in self._durations.items():
+            # If each view is let through until it takes half as long, all end within twice the longest time.
+            if duration >= min(longest, GRACE) / 2:
+                self.gate.hold_back_view(view)
+            else:
+                self.gate.let_view_through(view)
 
     def _begin(self) -> float:
         """Announce the change at the first call. Return the time of that."""

@@ -154,13 +154,14 @@ def test_a_reload_of_gunicorn_does_the_same(
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["wsgi", "asgi"])
 def test_a_stop_answers_or_refuses_each_connection(start_cluster: MakeCluster, server: str) -> None:
-    """A slow page keeps the worker running after SIGTERM."""
+    """An idle connection keeps the worker running after SIGTERM."""
     cluster = start_cluster(2, witnesses=1, server=server, django=SETTINGS, READS=[], LEASE_TTL=LONG_LEASE)
     primary = cluster.primary
     results = Counter[object]()
+    has_stopped = threading.Event()
 
     def visit() -> None:
-        while True:
+        while not has_stopped.is_set():
             try:
                 results[primary.fetch("POST", "/left/view/?name=form&seconds=0.05", b"").status] += 1
             except NotConnected as error:
@@ -172,8 +173,11 @@ def test_a_stop_answers_or_refuses_each_connection(start_cluster: MakeCluster, s
 
     with ThreadPoolExecutor(8) as threads, socket.create_connection(("127.0.0.1", primary.port)):
         visitors = [threads.submit(visit) for _ in range(8)]
-        cluster.wait_for(lambda: results[200], "a form is saved")
-        assert primary.stop() == 0
+        try:
+            cluster.wait_for(lambda: results[200], "a form is saved")
+            assert primary.stop() == 0
+        finally:
+            has_stopped.set()
         for visitor in visitors:
             visitor.result()
     assert list(results) == [200]

@@ -27,7 +27,7 @@ def test_all_requests_wait_as_on_one_machine(shop: Cluster, method: str, seconds
     primary = shop.primary
     with ThreadPoolExecutor() as threads:
         slow = threads.submit(shop.replica.fetch, method, f"/left/block/?name=slow&seconds={seconds}")
-        time.sleep(1)
+        primary.wait_for_line("app | blocks")
         others = [threads.submit(add_author, node, node.name) for node in shop.nodes]
         others += [threads.submit(node.fetch, "GET", "/authors/") for node in shop.nodes]
     assert (slow.result().status, slow.result().get("X-Node")) == (200, primary.name)

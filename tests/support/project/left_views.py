@@ -65,7 +65,9 @@ def stream(request: HttpRequest) -> StreamingHttpResponse:
 @csrf_exempt
 def block(request: HttpRequest) -> HttpResponse:
     """Keep the GIL, as one long call into C does."""
-    ctypes.PyDLL(None).sleep(int(request.GET["seconds"]))
+    library = ctypes.PyDLL(None)
+    library.write(1, b"blocks\n", 7)
+    library.sleep(int(request.GET["seconds"]))
     _save(request, waits=False)
     return HttpResponse("done")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,18 +10,24 @@ from contextvars import Context
 from functools import partial
 from io import BytesIO
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
+import psutil
 import pytest
 from django.core.signals import request_finished
 from django.http import FileResponse, HttpResponse, StreamingHttpResponse
+from django.urls import path
+from django.urls.converters import IntConverter
 
-from litefs_django.forwarding.running import left_running
+from litefs_django.forwarding.running import left_running, receivers
+from litefs_django.forwarding.url_search import import_urls
 from litefs_django.ipc import unfinished_requests
-from litefs_django.ipc.unfinished_requests import Gate, Kind
+from litefs_django.ipc.unfinished_requests import Gate, Kind, number_view
 from tests.support.machine import wait_until
 
-VIEW = 7
+ORIGIN = ("POST", "/nowhere/")
+VIEW = number_view("POST /nowhere/")
 
 
 @pytest.fixture
@@ -31,6 +36,8 @@ def gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
     monkeypatch.setattr(left_running, "site_conf", Mock(get_settings=lambda: Mock(run_path=tmp_path)))
     # A response that closes would also close the connections of other tests.
     monkeypatch.setattr(request_finished, "receivers", [])
+    monkeypatch.setattr(request_finished, "_live_receivers", request_finished._live_receivers)  # restores it later
+    receivers._replace_receivers(request_finished, receivers._finish)
     left_running.track_threads()
     with closing(Gate(tmp_path)) as gate:
         yield gate
@@ -42,7 +49,7 @@ def running(gate: Gate) -> set[tuple[Kind, int | None]]:
 
 def in_view(function: Callable[[], object]) -> None:
     context = Context()
-    context.run(left_running.note_view, lambda: VIEW)
+    context.run(left_running.note_view, *ORIGIN)
     context.run(function)
 
 
@@ -75,6 +82,36 @@ def test_a_thread_counts_until_it_ends(gate: Gate, start: Callable[..., object] 
         wait_until(lambda: not running(gate), "nothing counts")
 
 
+def test_many_calls_need_one_descriptor(gate: Gate) -> None:
+    end = threading.Event()
+    before = psutil.Process().num_fds()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            in_view(lambda: [pool.submit(lambda: end.wait()) for _ in range(2000)])
+            assert psutil.Process().num_fds() < before + 100
+            assert len(gate.list_running()) < 1000
+        finally:
+            end.set()
+    assert not running(gate)
+
+
+class Querying(IntConverter):
+    def to_python(self, value: str) -> int:
+        raise AssertionError("A converter may query the database, which is forbidden in an event loop.")
+
+
+urlpatterns = [path("orders/<int:number>/", HttpResponse)]
+
+
+def test_the_view_is_found_without_the_code_of_the_site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.ROOT_URLCONF = __name__
+    import_urls()
+    monkeypatch.setitem(urlpatterns[0].pattern.converters, "number", Querying())
+    assert left_running.find_view("GET", "/orders/1/") == left_running.find_view("GET", "/orders/2/")
+    assert left_running.find_view("GET", "/orders/1/") != left_running.find_view("POST", "/orders/1/")
+    assert left_running.find_view("GET", "/unknown/1/") != left_running.find_view("GET", "/unknown/2/")
+
+
 def test_threads_that_do_not_count(gate: Gate) -> None:
     end = threading.Event()
     try:
@@ -103,7 +140,6 @@ def test_a_stream_counts_until_it_is_closed_or_dropped(gate: Gate) -> None:
             response.close()
         else:
             del response
-            gc.collect()
         assert not running(gate)
 
 

@@ -14,7 +14,7 @@ from django.http import HttpRequest
 
 from litefs_django.db.current_request import RequestState
 from litefs_django.ipc import unfinished_requests
-from litefs_django.ipc.unfinished_requests import Gate, Kind, RunningRequest
+from litefs_django.ipc.unfinished_requests import Gate, Kind, RunningRequest, WorkOfProcess
 
 
 @pytest.fixture
@@ -66,6 +66,19 @@ def test_the_gate_holds_back_single_views(gate: Gate, tmp_path: Path) -> None:
         assert requests[0].is_change_planned()
         assert [request.is_view_held_back() for request in requests] == [False, True, False, True]
         assert not gate.list_running()
+
+
+def test_a_forked_child_leaves_the_work_of_its_parent_alone(gate: Gate, tmp_path: Path) -> None:
+    work = WorkOfProcess()
+    end = work.add(tmp_path, Kind.THREAD, 1)
+    assert work._locks is not None
+    of_parent = os.dup(work._locks._descriptor)
+    work.forget()
+    end()
+    work.add(tmp_path, Kind.RESPONSE, 1)()
+    assert [each.kind for each in gate.list_running()] == [Kind.THREAD]
+    os.close(of_parent)
+    assert not gate.list_running()
 
 
 def test_a_child_of_a_view_does_not_keep_it_running(gate: Gate, tmp_path: Path) -> None:

@@ -70,6 +70,22 @@ def test_slow_work_holds_back_only_its_view(node: Node) -> None:
     assert not any(node.may_start(OTHER_VIEW, kind) for kind in (Kind.WRITE, Kind.PAGE, Kind.SOCKET))
 
 
+def test_a_view_that_is_slow_for_a_moment_does_not_wait_for_a_long_thread(node: Node) -> None:
+    node.wait.find_earlier()
+    with node.start(Kind.THREAD):
+        with node.start(Kind.PAGE, OTHER_VIEW):
+            node.now += 1.5
+            assert node.wait.find_slow()
+            assert not node.may_start(OTHER_VIEW)
+        node.now += 2
+        assert node.wait.find_slow()
+        assert [node.may_start(SLOW_VIEW), node.may_start(OTHER_VIEW)] == [False, True]
+        node.start(Kind.PAGE, OTHER_VIEW)
+    node.now += 1.2
+    assert node.wait.find_slow() == "pages"
+    assert [node.may_start(SLOW_VIEW), node.may_start(OTHER_VIEW)] == [False, False]
+
+
 @pytest.mark.parametrize(("kind", "view"), [(Kind.PAGE, None), (Kind.RESPONSE, SLOW_VIEW)])
 def test_endless_work_gets_the_time_of_a_reload_and_pauses_nothing(node: Node, kind: Kind, view: int | None) -> None:
     node.start(kind, view)
