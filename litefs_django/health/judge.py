@@ -113,7 +113,7 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
 
 def _as_unreplicated_problem(name: str, saved: unreplicated.UnreplicatedTransactions) -> Problem:
     message = f"Unreplicated: {saved}. {name} lost the primary role before it had sent them."
-    message += " Their commits may have been acknowledged."
+    message += " These commits may have been acknowledged."
     if saved.copy:
         message += f" Copy of the database with them: {saved.copy}."
     else:

@@ -91,10 +91,10 @@ class _Locks:
     def __init__(self, run_path: Path) -> None:
         self._descriptor = os.open(f"{run_path}/{NAME}", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
 
-    def _lock(self, byte: int) -> None:
+    def lock(self, byte: int) -> None:
         fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
 
-    def _unlock(self, byte: int) -> None:
+    def unlock(self, byte: int) -> None:
         fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, byte, 1, 0))
 
     def _find_lock(self, first: int, count: int = 1) -> int | None:
@@ -110,6 +110,9 @@ class _Locks:
     def close(self) -> None:
         # Closing is not enough: a process that the view has forked has the descriptor, too.
         fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
+        self.close_without_unlocking()
+
+    def close_without_unlocking(self) -> None:
         os.close(self._descriptor)
 
 
@@ -122,7 +125,7 @@ class RunningRequest(_Locks):
         self._start = None if view is None else time.monotonic()
 
     def count_as(self, kind: Kind) -> None:
-        self._lock(Work(kind, self._view, self._start).byte)
+        self.lock(Work(kind, self._view, self._start).byte)
 
     def is_change_planned(self) -> bool:
         """Return True if any gate is closed, or if requests must tell their views. Call `count_as` first."""
@@ -156,7 +159,7 @@ class WorkOfProcess:
             counts[byte] += 1
             try:
                 self._locks = self._locks or _Locks(run_path)
-                self._locks._lock(byte)
+                self._locks.lock(byte)
             except OSError:
                 self._remove(counts, byte)
                 raise
@@ -172,7 +175,7 @@ class WorkOfProcess:
             del counts[byte]
             locks = self._locks
             if locks is not None and counts:
-                locks._unlock(byte)
+                locks.unlock(byte)
             elif locks is not None:
                 self._locks = None
                 locks.close()
@@ -180,7 +183,7 @@ class WorkOfProcess:
     def forget(self) -> None:
         """Leave the locks to the parent. Call this in a forked child."""
         if self._locks is not None:
-            os.close(self._locks._descriptor)
+            self._locks.close_without_unlocking()
         self._locks = None
         self._counts = Counter()
         self._mutex = threading.RLock()
@@ -191,19 +194,19 @@ class Gate(_Locks):
 
     def announce(self) -> None:
         """Let new requests tell their views. They need to resolve their URLs for that, so they normally do not."""
-        self._lock(_ANNOUNCEMENT)
+        self.lock(_ANNOUNCEMENT)
 
     def hold_back(self, kind: Kind) -> None:
-        self._lock(_GATES + kind)
+        self.lock(_GATES + kind)
 
     def hold_back_view(self, view: int) -> None:
-        self._lock(_VIEW_GATES + view)
+        self.lock(_VIEW_GATES + view)
 
     def let_view_through(self, view: int) -> None:
-        self._unlock(_VIEW_GATES + view)
+        self.unlock(_VIEW_GATES + view)
 
     def let_through(self, kind: Kind) -> None:
-        self._unlock(_GATES + kind)
+        self.unlock(_GATES + kind)
 
     def has_running(self, kind: Kind) -> bool:
         first = Work(kind, view=0, start=0.0).byte

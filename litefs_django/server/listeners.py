@@ -1,7 +1,7 @@
 """Ends the listening of a node that stops, so that each connection is either answered or refused.
 
-Linux completes handshakes by itself, and resets the connections that nobody has accepted when the listener closes.
-Their senders cannot tell whether their requests have run. So a worker first lets no handshake begin, then accepts the
+Linux completes handshakes by itself, and resets each connection that is not accepted when the listener closes.
+Its sender cannot tell whether the request has run. So a worker first lets no handshake begin, then accepts the
 rest, and closes its listeners. A client whose SYN was dropped repeats it, and is refused.
 """
 

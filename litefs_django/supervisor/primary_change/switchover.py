@@ -49,7 +49,7 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     # How long running writes may take to end. New writes wait, and give up after FORWARDING_TIMEOUT.
     writes: float = 15.0
-    # How much of `writes` each step may spend on other work, such as pages and threads.
+    # The part of `writes` that each step may spend on other work, such as pages and threads.
     pages: float = 10.0
     commit_locks: float = 1.0
     requests: float = 2.0

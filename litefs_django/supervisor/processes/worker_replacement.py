@@ -1,6 +1,6 @@
 """Replaces the workers of a former primary's server.
 
-Their memory misses all that changes on the new primary, and would be out of date if this node got the role again. This
+A worker's memory misses the changes on the new primary, and would be out of date if this node got the role again. This
 is no reload of the release, so it excuses no silence of the server, and restarts no command.
 
 On SIGHUP, gunicorn stops its workers before the new ones have loaded the site, and visitors wait for that. So it gets
@@ -102,7 +102,7 @@ class WorkerReplacement:
             pass
         except (_Abandoned, PermissionError):
             if not self._is_stopping:
-                # This also resets the number of workers.
+                # SIGHUP also resets the number of workers.
                 server.send_signal(signal.SIGHUP)
 
     def _find_gunicorn(self, server: ChildProcess) -> int:
