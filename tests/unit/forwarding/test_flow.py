@@ -121,10 +121,11 @@ def test_timeout_excludes_time_in_view(settings: Any, caplog: pytest.LogCaptureF
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(("timeout", "attempts"), [(20, 1), (100, 4)])
+@pytest.mark.parametrize(("timeout", "attempts"), [(19, 1), (20, 3), (100, 4)])
 def test_a_request_that_is_always_refused_slowly_ends(
     monkeypatch: pytest.MonkeyPatch, settings: Any, timeout: int, attempts: int
 ) -> None:
+    """A slow refusal shows a blocked server. With the default timeout, the request waits for one further minute."""
     settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": timeout}
     clock = Mock(return_value=time.monotonic())
     monkeypatch.setattr(time, "monotonic", clock)
@@ -132,7 +133,7 @@ def test_a_request_that_is_always_refused_slowly_ends(
     results = []
     for _ in range(attempts):
         sent = forward(steps)
-        clock.return_value += 30
+        clock.return_value += 31
         results.append(refuse(steps, sent))
     steps.close()
     response = results.pop()

@@ -26,6 +26,8 @@ from litefs_django.system.interrupts import run_with_cleanup
 
 T = TypeVar("T")
 
+_FROZEN = 0.5  # seconds after its deadline at which a wait shows that the whole process has stood still
+
 
 class WriteLocks:
     """Writer lock and commit lock; each file is opened when its lock is first taken.
@@ -136,6 +138,10 @@ class WriteLocks:
     def _acquire(self, lock: FileLock, deadline: float, should_give_up: ShouldGiveUp) -> None:
         try:
             is_taken = lock.acquire(max(0, deadline - time.monotonic()), should_give_up)
+            if not is_taken and time.monotonic() > deadline + _FROZEN:
+                # Another thread has kept the GIL, so a holder in this process could not go on either. Plain SQLite
+                # would have finished its statement without the GIL.
+                is_taken = lock.acquire(self.timeout, should_give_up)
         except OSError as error:  # the file was removed and cannot be made again
             raise _as_lock_file_error(lock.path, error) from error
         if not is_taken:
