@@ -46,7 +46,10 @@ _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
 
 class Kind(IntEnum):
-    """The kinds of work. A request can be of several. Work can only start work of its own kind, or of a later one."""
+    """The kinds of work. A request can be of several. Work can only start work of its own kind, or of a later one.
+
+    A thread always tells its view, because its own byte is that of a gate.
+    """
 
     PAGE = 0  # it probably only reads, and may never end
     WRITE = 1  # it needs the role until its end
@@ -55,7 +58,8 @@ class Kind(IntEnum):
     JOB = 4  # a command under litefs_on_primary
     RESPONSE = 5  # the site's code after the view, such as a stream; it may never end
     SOCKET = 6  # the consumer of a WebSocket, which closes when its gate does
-    THREAD = 7  # a thread that other work has started, or a call that it has given to a pool of threads
+    FORM_STREAM = 7  # the streaming response of a write
+    THREAD = 8  # a thread that other work has started, or a call that it has given to a pool of threads
 
 
 class Work(NamedTuple):
@@ -210,7 +214,7 @@ class Gate(_Locks):
 
     def has_running(self, kind: Kind) -> bool:
         first = Work(kind, view=0, start=0.0).byte
-        return self._is_locked_by_others(kind) or self._is_locked_by_others(first, _BYTES_PER_KIND)
+        return self._has_without_view(kind) or self._is_locked_by_others(first, _BYTES_PER_KIND)
 
     def list_running(self) -> list[Work]:
         """Return the running work. Equal work, such as all pages without a view, appears once.
@@ -218,7 +222,7 @@ class Gate(_Locks):
         Work takes the lock of its successor before it releases its own, and that lock is on a later byte. So this
         search, in ascending order, finds one of the two.
         """
-        found = [Work(kind) for kind in Kind if self._is_locked_by_others(kind)]
+        found = [Work(kind) for kind in Kind if self._has_without_view(kind)]
         ranges = [(_WORK, _WORK + len(Kind) * _BYTES_PER_KIND)]
         while ranges:
             first, end = ranges.pop()
@@ -227,6 +231,9 @@ class Gate(_Locks):
                 found.append(Work.from_byte(byte))
                 ranges += [(byte + 1, end), (first, byte)]
         return found
+
+    def _has_without_view(self, kind: Kind) -> bool:
+        return kind < _GATES and self._is_locked_by_others(kind)
 
 
 def has_running(run_path: Path, *kinds: Kind) -> bool:

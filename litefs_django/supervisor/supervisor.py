@@ -260,6 +260,7 @@ class Supervisor:
         commands = self._primary_commands.children
         yield from self._stop_processes(*commands, deadline=start + self._config.command_timeout)
         yield from self._clean_stop.let_jobs_finish(deadline=start + self._config.command_timeout)
+        yield from self._clean_stop.let_views_finish(deadline=start + self._config.command_timeout)
         while self._app.is_serving and time.monotonic() < start + self._config.drain_time:
             yield f'waiting for load balancers to use other nodes (LITEFS["DRAIN_TIME"]: {self._config.drain_time:g} s)'
 

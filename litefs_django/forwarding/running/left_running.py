@@ -48,12 +48,13 @@ def find_view(method: str, path: str) -> int:
     return number_view(f"{method} {path if found is None else found[0]}")
 
 
-def count_response(response: HttpResponseBase) -> None:
+def count_response(response: HttpResponseBase, *, is_write: bool) -> None:
     """Count the response until it is closed, if the site's code runs until then. Call this before the view's end."""
     is_produced = response.streaming and not isinstance(response, FileResponse)
     if is_produced or receivers.has_finish_receivers():
+        counted = _count(Kind.FORM_STREAM if is_produced and is_write else Kind.RESPONSE)
         # Middleware before ours may drop the response without closing it.
-        stop_counting = weakref.finalize(response, _count(Kind.RESPONSE).close)
+        stop_counting = weakref.finalize(response, counted.close)
         response._resource_closers.append(partial(receivers.after_finish, stop_counting))  # type: ignore[attr-defined]
 
 

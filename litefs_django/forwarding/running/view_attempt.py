@@ -33,7 +33,7 @@ def run_view(state: RequestState) -> Steps[HttpResponseBase | None]:
             if state.stopped_by is None:
                 _check_failures(response, state)
                 if not state.only_reads:
-                    left_running.count_response(response)
+                    left_running.count_response(response, is_write=state.is_write)
         except BaseException as error:
             close_resources(response)
             if isinstance(error, Abort):

@@ -49,7 +49,7 @@ class CleanStop:
     wake: Callable[[], None]
     # Never closed: once the node stops, no task may start.
     _drains: ExitStack = field(default_factory=ExitStack, init=False)
-    # `let_work_finish` may begin it, and `step_down` ends it.
+    # The first step with time for it begins it, and `step_down` ends it.
     _views: ViewWait | None = field(default=None, init=False)
 
     def let_work_finish(self) -> Generator[str, None, None]:
@@ -67,6 +67,7 @@ class CleanStop:
             yield from self._let_finish(drain.find_running, drain)
         if self._views is not None:
             yield from self._let_finish(self._views.find_slow, self._views)
+            yield from self._let_finish(self._views.find_sockets, self._views)
 
     def _let_finish(self, find_running: Callable[[], str], wait: Drain | ViewWait) -> Generator[str, None, None]:
         while (running := find_running()) and not wait.is_late and self.switchovers.is_fit_to_wait():
@@ -83,6 +84,19 @@ class CleanStop:
         drain.hold_back_jobs()
         while drain.has_jobs() and self.litefs.mount_report.is_primary and time.monotonic() < deadline:
             yield "waiting for a cron job to end"
+
+    def let_views_finish(self, deadline: float) -> Generator[str, None, None]:
+        """Without more time from systemd, serve as usual for a part of STOP_TIMEOUT while earlier views run."""
+        if self._views is not None or not self._may_hand_over():
+            return
+        try:
+            self._views = ViewWait(self.config.run_path)
+        except OSError:  # a cleaner of old files has removed the file; the stop must go on
+            return
+        while (running := self._views.find_earlier()) and self.switchovers.is_fit_to_wait():
+            if time.monotonic() > deadline:
+                return
+            yield f"waiting for {running} to end"
 
     def step_down(self, timeout: float, defect: str) -> Generator[str, None, None]:
         """Make another node the primary while the application still serves."""

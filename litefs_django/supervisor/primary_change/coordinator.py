@@ -150,6 +150,7 @@ class SwitchoverCoordinator:
             if not defect:
                 self._let_finish(drain.find_running, drain, report)
                 self._let_finish(views.find_slow, views, report)
+                self._let_finish(views.find_sockets, views, report)
             drain.hold_back_jobs()
             self._stop_commands(switchover)
             self._run_and_go_on(switchover)

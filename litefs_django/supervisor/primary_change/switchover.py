@@ -139,6 +139,8 @@ class Switchover:
             self._wait_for_views(lambda: self._has_long_read(views.gate), _seconds_until(deadline), goal)
         self._wait_for_writes(views.gate, _seconds_until(deadline))
         self._check_canceled()
+        if unfinished := views.name_unfinished():
+            self.report(f"no longer waiting for {unfinished}, which can only read from now on")
 
     def _give_time(self, find_running: Callable[[], str], timeout: float) -> None:
         """Wait for work that may write at its end. Go on after the timeout, because it may also never end."""

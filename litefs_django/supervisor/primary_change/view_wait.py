@@ -19,14 +19,18 @@ HOLD = 45.0  # for which those wait at most; less than holds.MAX_WAIT by the tim
 _LIMITS = {
     Kind.WRITE: math.inf,
     Kind.THREAD: unfinished_tasks.TIMEOUT,
+    # Such a stream often saves its text at its end. But it may also be a subscription, which each change would await.
+    Kind.FORM_STREAM: 3 * GRACE,
     Kind.PAGE: GRACE,
     Kind.RESPONSE: GRACE,
 }
 _NAMES = {
     Kind.WRITE: "requests that write",
     Kind.THREAD: "the threads of views",
+    Kind.FORM_STREAM: "the streams of forms",
     Kind.PAGE: "pages",
     Kind.RESPONSE: "streams",
+    Kind.SOCKET: "the consumers of WebSockets",
 }
 
 
@@ -48,6 +52,8 @@ class ViewWait:
     @property
     def is_late(self) -> bool:
         """True if the current step should give up. Only a write can delay it for so long."""
+        if self._closed_at is not None:
+            return False
         if self._held_at is not None:
             return time.monotonic() > self._held_at + HOLD + SLOW
         return time.monotonic() > self._begin() + unfinished_tasks.TIMEOUT + SLOW
@@ -71,10 +77,15 @@ class ViewWait:
 
     def find_sockets(self) -> str:
         """Close the WebSockets, and wait for their consumers."""
+        now = time.monotonic()
         if self._closed_at is None:
-            self._closed_at = time.monotonic()
+            self._closed_at = now
             self.gate.hold_back(Kind.SOCKET)
-        return "the consumers of WebSockets" if self.gate.has_running(Kind.SOCKET) else ""
+        deadline = self._closed_at + GRACE
+        if self._held_at is not None and self._durations:
+            # The requests for slow views are still waiting.
+            deadline = max(min(deadline, self._held_at + HOLD), self._closed_at + SLOW)
+        return _NAMES[Kind.SOCKET] if now < deadline and self.gate.has_running(Kind.SOCKET) else ""
 
     def find_last(self) -> str:
         """Hold all requests back, and wait for the rest. Consumers count only if they have had no time yet."""
@@ -85,6 +96,10 @@ class ViewWait:
         if consumers and time.monotonic() < self._closed_at + SLOW:
             return consumers
         return _name(self._list_awaited())
+
+    def name_unfinished(self) -> str:
+        """Return the name of the work that still runs, even if no step waits for it any longer."""
+        return _name(self.gate.list_running())
 
     def let_requests_through(self) -> None:
         """Undo `find_last`, until the next attempt."""
@@ -121,8 +136,8 @@ class ViewWait:
         return [work for work in running if work not in self._abandoned and not self._is_overdue(work, now)]
 
     def _is_overdue(self, work: Work, now: float) -> bool:
-        # A thread's limit counts from its start, so that an endless one does not delay each change.
-        # Old work, too, gets the time that a reload of gunicorn would give it.
+        # A limit counts from the start of the work, so that an endless thread does not delay each change. But old work,
+        # too, gets the time that a reload of gunicorn would give it.
         return self._age(work, now) > _LIMITS[work.kind] and now > self._begin() + GRACE
 
     def _age(self, work: Work, now: float) -> float:

@@ -132,10 +132,10 @@ def test_a_thread_that_cannot_start(gate: Gate) -> None:
 
 
 def test_a_stream_counts_until_it_is_closed_or_dropped(gate: Gate) -> None:
-    for is_closed in (True, False):
+    for is_closed, kind in ((True, Kind.RESPONSE), (False, Kind.FORM_STREAM)):
         response = StreamingHttpResponse(iter([b""]))
-        in_view(partial(left_running.count_response, response))
-        assert running(gate) == {(Kind.RESPONSE, VIEW)}
+        in_view(partial(left_running.count_response, response, is_write=kind is Kind.FORM_STREAM))
+        assert running(gate) == {(kind, VIEW)}
         if is_closed:
             response.close()
         else:
@@ -146,7 +146,7 @@ def test_a_stream_counts_until_it_is_closed_or_dropped(gate: Gate) -> None:
 def test_other_responses_count_only_for_a_receiver_of_request_finished(gate: Gate) -> None:
     responses = [HttpResponse(), FileResponse(BytesIO())]
     for response in responses:
-        in_view(partial(left_running.count_response, response))
+        in_view(partial(left_running.count_response, response, is_write=False))
     assert not running(gate)
 
     seen = []
@@ -155,7 +155,7 @@ def test_other_responses_count_only_for_a_receiver_of_request_finished(gate: Gat
         seen.append(running(gate))
 
     request_finished.connect(finish)
-    in_view(partial(left_running.count_response, responses[0]))
+    in_view(partial(left_running.count_response, responses[0], is_write=True))
     Context().run(responses[0].close)
     request_finished.disconnect(finish)
     assert (seen, running(gate)) == ([{(Kind.RESPONSE, VIEW)}], set())

@@ -16,6 +16,8 @@ from litefs_django.db.current_request import RequestState
 from litefs_django.ipc import unfinished_requests
 from litefs_django.ipc.unfinished_requests import Gate, Kind, RunningRequest, WorkOfProcess
 
+WITHOUT_VIEW = [kind for kind in Kind if kind is not Kind.THREAD]
+
 
 @pytest.fixture
 def gate(tmp_path: Path) -> Iterator[Gate]:
@@ -24,7 +26,7 @@ def gate(tmp_path: Path) -> Iterator[Gate]:
         yield gate
 
 
-@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("kind", WITHOUT_VIEW)
 def test_requests_count_until_the_last_one_ends(gate: Gate, tmp_path: Path, kind: Kind) -> None:
     with closing(RunningRequest(tmp_path)) as first:
         first.count_as(kind)
@@ -46,7 +48,8 @@ def test_the_gate_holds_back_one_kind_until_it_closes(gate: Gate, tmp_path: Path
 
 def test_the_gate_lists_all_work_with_its_views(gate: Gate, tmp_path: Path) -> None:
     chance = Random(0)
-    started = [(chance.choice(list(Kind)), chance.choice([None, 0, 1, 65535])) for _ in range(100)]
+    started = [(chance.choice(list(Kind)), chance.choice([0, 1, 65535])) for _ in range(100)]
+    started += [(kind, None) for kind in WITHOUT_VIEW]
     began = time.monotonic()
     with ExitStack() as stack:
         for kind, view in started:

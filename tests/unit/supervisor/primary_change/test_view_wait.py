@@ -46,8 +46,10 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
         yield node
 
 
-@pytest.mark.parametrize("kind", [Kind.PAGE, Kind.WRITE, Kind.RESPONSE, Kind.THREAD])
-@pytest.mark.parametrize("view", [None, SLOW_VIEW])
+@pytest.mark.parametrize(
+    ("kind", "view"),
+    [(Kind.PAGE, None), (Kind.WRITE, None), *((kind, SLOW_VIEW) for kind in (Kind.WRITE, Kind.RESPONSE, Kind.THREAD))],
+)
 def test_the_site_serves_as_usual_until_earlier_work_ends(node: Node, kind: Kind, view: int | None) -> None:
     with node.start(kind, view):
         assert node.wait.find_earlier()
@@ -97,10 +99,11 @@ def test_endless_work_gets_the_time_of_a_reload_and_pauses_nothing(node: Node, k
     assert [node.wait.find_earlier(), node.wait.find_slow(), node.wait.find_last()] == ["", "", ""]
 
 
-def test_a_thread_gets_the_time_of_a_task(node: Node) -> None:
-    node.start(Kind.THREAD)
+@pytest.mark.parametrize(("kind", "seconds"), [(Kind.THREAD, unfinished_tasks.TIMEOUT), (Kind.FORM_STREAM, 90)])
+def test_work_that_probably_saves_gets_more_time(node: Node, kind: Kind, seconds: float) -> None:
+    node.start(kind)
     assert node.wait.find_earlier()
-    node.now += unfinished_tasks.TIMEOUT - 1
+    node.now += seconds - 1
     assert node.wait.find_earlier()
     node.now += 1.5
     assert not node.wait.find_earlier()
@@ -127,3 +130,6 @@ def test_a_consumer_that_ignores_its_end_does_not_pause_the_site(node: Node) -> 
     assert node.wait.find_last()
     node.now += 2
     assert not node.wait.find_last()
+    node.now += GRACE
+    assert not node.wait.find_sockets()
+    assert node.wait.name_unfinished()
