@@ -91,7 +91,7 @@ def test_a_promotion_lets_slow_views_save(shop: Cluster, requests: Requests, tmp
     old.wait_for_line("holds first")
     promotion = requests.threads.submit(shop.promote, new)
     second_requests = Requests(requests.threads, tmp_path / "second-gate", requests.service)
-    view = number_view(target.replace(" /", " "))
+    view = number_view(target)
     with closing(RunningRequest(old.run_path, view)) as probe:
         try:
             old.wait_for(probe.is_change_planned, "the promotion has begun")

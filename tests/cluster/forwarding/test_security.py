@@ -166,7 +166,7 @@ def test_expired_signature(site: Cluster) -> None:
         assert_refused(node, value := hop(node, age=12), 403)
         assert_not_repeated(node, value)
         # The warning is not repeated if an earlier test has caused it.
-        assert b"Rejected a request from another node: the signature has expired" in node.log.read_bytes()
+        assert b"A request from another node has arrived over 10 s late" in node.log.read_bytes()
     assert authors(site.primary) == []
 
 
