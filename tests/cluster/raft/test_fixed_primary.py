@@ -80,7 +80,7 @@ def test_a_restarted_primary_waits_for_its_standby(start_cluster: MakeCluster) -
     assert not primary.is_primary()
     assert f"Start {standby.name}" in primary.run_command("litefs_status").stdout
     primary.succeed("litefs_promote", "--accept-data-loss", "--noinput")
-    assert primary.is_primary()
+    primary.wait_for(primary.is_primary, "its LiteFS has taken the role")
 
 
 @pytest.mark.slow

@@ -48,7 +48,11 @@ def test_queries_at_import_and_in_ready(start_cluster: MakeCluster, tmp_path: Pa
         node.stop()
     assert "The site queries the database at import or in ready()" in primary.run_command("check").stdout
     assert "Traceback" not in primary.run_command("litefs_status").stdout
-    primary.start_and_wait()
+    # The primary needs its standby, which must not load the app before the row exists.
+    replica.django["MORE_APPS"] = []
+    cluster.start()
+    replica.stop()
+    replica.django["MORE_APPS"] = ["eager"]
     replica.start_and_wait()
     assert replica.found("Skipped on a replica of database 'default': 'UPDATE ")
     assert replica.tags() == ["first"]
