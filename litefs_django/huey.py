@@ -214,11 +214,19 @@ class _Consumer(Consumer):
 
     def check_worker_health(self) -> bool:
         """Restart after a worker process was killed: only a new consumer can release the locks of its task."""
-        if self._signum is None and any(getattr(process, "exitcode", None) for _, process in self.worker_threads):
-            logger.warning("A worker has died. The consumer restarts when the other tasks have ended.")
-            os.kill(os.getpid(), signal.SIGHUP)
+        workers = [process for _, process in self.worker_threads]
+        if self._restart_if_killed(workers):
             return False
-        return bool(super().check_worker_health())
+        is_healthy = bool(super().check_worker_health())
+        # Huey silently replaces a worker that has died since the first look.
+        return not self._restart_if_killed(workers) and is_healthy
+
+    def _restart_if_killed(self, workers: Sequence[Any]) -> bool:
+        if self._signum is not None or not any(getattr(process, "exitcode", None) for process in workers):
+            return False
+        logger.warning("A worker has died. The consumer restarts when the other tasks have ended.")
+        os.kill(os.getpid(), signal.SIGHUP)
+        return True
 
 
 def _run(task: Task, execute: Callable[[], Any]) -> Any:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -12,13 +14,13 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
-from huey import crontab
-from huey.consumer import WorkerRecycle
+from huey import MemoryHuey, crontab
+from huey.consumer import Consumer, WorkerRecycle
 from huey.exceptions import ConfigurationError, TaskException, TaskLockedException
 
 from litefs_django import huey as module
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.huey import DatabaseHuey
+from litefs_django.huey import DatabaseHuey, _Consumer
 from litefs_django.ipc import unfinished_requests
 from litefs_django.ipc.unfinished_requests import Kind
 from litefs_django.ipc.unfinished_tasks import Drain, counted_as
@@ -312,3 +314,20 @@ def test_a_task_that_exits_fails(huey: DatabaseHuey) -> None:
     with pytest.raises(TaskException, match=r"sys.exit\(1\)"):
         result()
     assert huey.scheduled_count() == 0
+
+
+def test_a_worker_that_dies_during_the_health_check_restarts_the_consumer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Huey's own check would only replace the worker, and its task would count as running for ever."""
+    consumer = _Consumer(MemoryHuey(), workers=1)
+    process = Mock(exitcode=None)
+    consumer.worker_threads = [(Mock(), process)]
+
+    def replace_worker(consumer: Consumer) -> bool:
+        process.exitcode = -signal.SIGKILL
+        consumer.worker_threads = [(Mock(), Mock(exitcode=None))]
+        return False
+
+    monkeypatch.setattr(Consumer, "check_worker_health", replace_worker)
+    monkeypatch.setattr(os, "kill", kill := Mock())
+    assert not consumer.check_worker_health()
+    kill.assert_called_once_with(os.getpid(), signal.SIGHUP)
