@@ -49,7 +49,8 @@ def test_long_repeated_headers(site: Cluster) -> None:
     """gunicorn accepts each line, but not their joined value."""
     headers = [("Cookie", f"theme=dark; {name}={'x' * 5000}") for name in ("a", "b")]
     here, there = (node.fetch("POST", "/who/", b"", headers).json for node in (site.primary, site.replica))
-    assert here["headers"]["Cookie"] == there["headers"]["Cookie"]
+    # Under ASGI, Django 5.2 joins the lines with a comma.
+    assert here["headers"]["Cookie"].replace(",", "; ") == there["headers"]["Cookie"].replace(",", "; ")
 
 
 def test_a_file_that_is_left_to_the_web_server(site: Cluster) -> None:
