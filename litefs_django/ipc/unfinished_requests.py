@@ -77,8 +77,7 @@ class Work(NamedTuple):
 
     @classmethod
     def from_byte(cls, byte: int) -> Work:
-        if byte < _GATES:
-            return cls(Kind(byte))
+        """Return the work that has told its view with a lock on this byte."""
         kind, rest = divmod(byte - _WORK, _BYTES_PER_KIND)
         view, milliseconds = divmod(rest, _MILLISECONDS)
         return cls(Kind(kind), view, milliseconds / 1000)

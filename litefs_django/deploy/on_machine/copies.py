@@ -25,8 +25,9 @@ from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 from litefs_django.litefs.mount import LiteFSMount
+from litefs_django.litefs.positions import Position
 
-CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
+_CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 
 
 def names() -> dict[str, str]:
@@ -155,8 +156,13 @@ def catch_up() -> None:
         raise DeployError("There is no primary.")
     positions = peers_from_settings(site_conf.read()).client(primary.name).positions()
     for alias, name in names().items():
-        if not node.wait_for(positions.get(name), CATCH_UP_TIMEOUT, alias):
-            raise DeployError(f"This node has not caught up with the primary within {CATCH_UP_TIMEOUT:g} s.")
+        wait_for_position(positions.get(name), alias)
+
+
+def wait_for_position(position: Position | None, alias: str) -> None:
+    """Wait until this node's database has reached the position. Raise DeployError after a timeout."""
+    if not node.wait_for(position, _CATCH_UP_TIMEOUT, alias):
+        raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
 
 
 def sizes() -> dict[str, tuple[int, int]]:

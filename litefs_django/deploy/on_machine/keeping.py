@@ -11,7 +11,6 @@ from pathlib import Path
 from django.core.management import call_command
 from django.db import DatabaseError
 
-from litefs_django import node
 from litefs_django.conf import site_conf
 from litefs_django.data import copying
 from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
@@ -78,8 +77,7 @@ def _advance(path: Path, txid: int, end: Position) -> None:
     """Write the transactions from after `txid` to `end` into the copy of a database, and check it."""
     settings = site_conf.read()
     source = copying.find_database(str(settings.mount_path / path.name))
-    if not node.wait_for(end, copies.CATCH_UP_TIMEOUT, source.alias):
-        raise DeployError(f"This node has not caught up with the primary within {copies.CATCH_UP_TIMEOUT:g} s.")
+    copies.wait_for_position(end, source.alias)
     files = ltx_files(settings.data_path, path.name)
     following = files.beginning(txid + 1)
     # The copy has only confirmed transactions, which each later primary continues. So its TXID identifies it.

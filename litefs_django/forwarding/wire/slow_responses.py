@@ -63,6 +63,13 @@ class _Probe:
             except RuntimeError:  # the process has too many threads
                 self._running.release()
 
+    def has_reacted(self, identity: Identity | None, since: float) -> bool:
+        """Return True after an answer or a refusal since this time. Otherwise, start a check."""
+        if max(self.answered_at, self.refused_at) >= since:
+            return True
+        self.start(identity)
+        return False
+
     def _ask(self, identity: Identity | None) -> None:
         try:
             if self._check(self._url, identity, _PROBE_TIMEOUT):
@@ -99,16 +106,12 @@ def has_reacted(url: str, identity: Identity | None, since: float) -> bool:
 
     A server that stops refuses new connections, but finishes its requests.
     """
-    return _get_probe(url).refused_at >= since or has_answered(url, identity, since)
+    return _get_probe(url).has_reacted(identity, since)
 
 
 def _has_machine_reacted(url: str, identity: Identity | None, since: float) -> bool:
     """Return True if the machine has accepted or refused a connection since this time, or try one. Never block."""
-    probe = _get_probe(url, _is_machine_answering)
-    if max(probe.answered_at, probe.refused_at) >= since:
-        return True
-    probe.start(identity)
-    return False
+    return _get_probe(url, _is_machine_answering).has_reacted(identity, since)
 
 
 @dataclass(eq=False)
@@ -156,8 +159,8 @@ class OldStreamTimeout:
 class Extension:
     """Restarts a `timeout` whenever the server at `url` proves to be alive.
 
-    A view that keeps the GIL lets no health check through. `patience` returns the seconds of silence for which the
-    server may still be busy in that way.
+    A view that keeps the GIL also blocks the health checks. `patience` returns how many seconds of silence such a view
+    can explain.
     """
 
     url: str
