@@ -100,7 +100,7 @@ def read_worker_timeout(run_path: Path) -> float:
 
 
 def read_longest_view(run_path: Path) -> float:
-    """Return the seconds for which running views may explain a server's silence.
+    """Return how many seconds a server may stay silent while it runs views.
 
     gunicorn ends a view that blocks its worker for the timeout. But a second slow view may follow the first at once.
     """

@@ -12,8 +12,8 @@ from litefs_django.ipc.unfinished_requests import Gate, Kind, Work
 
 # Seconds.
 GRACE = 30.0  # for work that may never end; the default of gunicorn's graceful_timeout
-SLOW = 1.0  # of running, after which work makes new requests for its view wait
-HOLD = 45.0  # for which those wait at most; less than holds.MAX_WAIT by the time of the other steps
+SLOW = 1.0  # work that has run this long can hold its view back
+HOLD = 45.0  # the longest hold; it leaves the other steps enough of holds.MAX_WAIT
 
 # For how long a change waits for each kind of work.
 _LIMITS = {
@@ -141,7 +141,7 @@ class ViewWait:
         return self._age(work, now) > _LIMITS[work.kind] and now > self._begin() + GRACE
 
     def _age(self, work: Work, now: float) -> float:
-        """Return the seconds for which the work has run at least."""
+        """Return the work's age in seconds. Without a known start, count from the announcement."""
         return now - (self._begin() if work.start is None else work.start)
 
 
