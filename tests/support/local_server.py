@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 import threading
 from http.server import ThreadingHTTPServer
@@ -12,6 +13,9 @@ from tests.support.machine import CleanedUp
 
 
 class _Server(ThreadingHTTPServer):
+    # With the default of 5, the kernel drops connections of a crowd, and tries them again only after seconds.
+    request_queue_size = socket.SOMAXCONN
+
     def handle_error(self, request: Any, client_address: Any) -> None:
         """A client may close a connection that it has kept."""
         if not isinstance(sys.exception(), ConnectionError):
