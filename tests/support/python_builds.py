@@ -10,12 +10,13 @@ import json
 import platform
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 from tests.support.machine import built_once
 
 VERSIONS = {"3.14": "3.14.8", "3.15": "3.15.1"}
-BUILD = "20261201"  # the date in the name of each archive
+BUILD = time.strftime("%Y%m01")  # the date in the name of each archive; `status` warns of an old one
 _UNUSED = ("compiler_compat", "conda-meta", "etc", "man", "sbin", "share", "ssl", "x86_64-conda*", "lib/*.a")
 _UNUSED += ("lib/icu", "lib/t[ck]*", "lib/libt[ck]*", "lib/python3*/idlelib", "lib/python3*/site-packages/*")
 _UNUSED += ("lib/python3*/config-*/*.a", "lib/python3*/pydoc_data", "lib/python3*/t[ku]*", "lib/python3*/test")

@@ -47,13 +47,6 @@ sync_disks() { sync --file-system /etc /usr /var/lib "$SITE" "$STATE"; }
 # The mv of uutils does not replace a link to a directory.
 replace_link() { ln -sfn "$1" "$2.new"; /usr/bin/python3 -ISc 'import os, sys; os.replace(*sys.argv[1:])' "$2.new" "$2"; }
 set_link() { if [ -n "$2" ]; then replace_link "releases/$2" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
-# Fails if the distribution has replaced the Python of a virtual environment.
-has_python() {
-    local name
-    name=$(readlink -f "$1/bin/python") || true
-    name=${name##*/}
-    [ -x "$1/bin/python" ] && [[ $name != python3.* || -d $1/lib/$name ]]
-}
 as_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups "$@"; }
 as_caddy() { setpriv --reuid=caddy --regid=caddy --init-groups "$@"; }
 # shellcheck disable=SC1091 # the file exists only on the machines
@@ -116,7 +109,6 @@ receive_input() {
 file_fact() { printf %s= "$1"; content "$2"; echo; }
 
 facts() {
-    local version
     # shellcheck disable=SC1091 # the file belongs to the machine
     (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
     echo "architecture=$(uname -m)"
@@ -124,7 +116,6 @@ facts() {
     echo "memory=$(memory)"
     [ ! -d /run/systemd/system ] || echo "systemd=yes"
     [ ! -c /dev/fuse ] || echo "fuse=yes"
-    if [ -x /usr/bin/python3 ] && version=$(/usr/bin/python3 --version); then echo "python=${version#* }"; fi
     echo "addresses=$(hostname -I 2> /dev/null)"
     echo "listeners=$(ss -Hltnp 2> /dev/null | LC_ALL=C sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | tr '\n' ' ')"
     [ ! -e "$STATE/litefs" ] || echo "data=yes"
@@ -159,18 +150,16 @@ memory() {
 }
 
 release_facts() {
-    local path current started formats=() stored=() usable=()
+    local path current started formats=() installed=()
     current=$(link_name "$SITE/current")
     started=$(link_name "$RUN/started")
     for path in "$SITE"/releases/*; do
-        [ ! -e "$path/installed" ] || stored+=("${path##*/}")
-        [ ! -e "$path/installed" ] || formats+=("${path##*/}:$(content "$path/format")")
-        has_python "$path/venv" || continue
-        [ ! -e "$path/installed" ] || usable+=("${path##*/}")
+        [ -e "$path/installed" ] || continue
+        installed+=("${path##*/}")
+        formats+=("${path##*/}:$(content "$path/format")")
         [ "${path##*/}" != "$started" ] || file_fact fingerprint "$path/fingerprint"
     done
-    echo "stored=${stored[*]}"
-    echo "releases=${usable[*]}"
+    echo "releases=${installed[*]}"
     echo "formats=${formats[*]}"
     echo "current=$current"
     [ ! -e "$RUN/reads-$current" ] || echo "reads=yes"
@@ -252,7 +241,7 @@ recent_log() {
 status() {
     local started answer
     started=$SITE/releases/$(link_name "$RUN/started")
-    if [[ -S $RUN/status.socket && ! -e $CONFIG/next_secret ]] && has_python "$started/venv" &&
+    if [[ -S $RUN/status.socket && ! -e $CONFIG/next_secret ]] &&
         cmp -s "$started/fingerprint" "$SITE/releases/$1/fingerprint" &&
         answer=$(as_site curl --disable --silent --max-time 6 --noproxy '*' --unix-socket "$RUN/status.socket" localhost); then
         echo "$answer"
@@ -454,19 +443,9 @@ install_litefs() {
 
 # install_release ID VENV [PACKAGE...] < ARCHIVE
 install_release() {
-    local release=$SITE/releases/$1 venv
+    local release=$SITE/releases/$1 venv=$SITE/venvs/$2
     (($# == 2)) || install_site_packages "${@:3}" < /dev/null
-    venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
     install_time_zones
-    if [ -e "$release/installed" ] && ! has_python "$release/venv"; then
-        # A package of the project is built in its directory.
-        [ ! -e "$release/read_only" ] || chown -R litefs-site "$release/site"
-        install_venv "$release" "$venv"
-        [ ! -e "$release/read_only" ] || make_read_only "$release"
-        ln -sfn "$venv" "$release/venv"
-        [ "$1" != "$(link_name "$RUN/started")" ] || rm "$RUN/started" # so that the deploy restarts the node
-        return
-    fi
     [ ! -e "$release" ] || remove_release "$1"
     install -d -m 750 -g litefs-site "$release"
     [ "$1" = "$(link_name "$SITE/current")" ] || touch "$release/unused"
@@ -504,8 +483,9 @@ make_read_only() {
 
 # install_venv RELEASE VENV
 install_venv() {
-    [ ! -e "$2.installed" ] || ! has_python "$2" || return 0
-    rm -rf "$2.installed" "$2"
+    [ ! -e "$2.installed" ] || return 0
+    quietly "$1/install-python"
+    rm -rf "$2"
     install -d -o litefs-site -g litefs-site "$2"
     quietly "$1/run" "$1/install" "$2"
     sync --file-system "$2"
@@ -773,12 +753,13 @@ receive_certificate() {
 install_dns() {
     local wheels=("$SITE/releases/$2"/litefs_django-*.whl)
     local venv=$DNS/$1 as_user=(setpriv --reuid=litefs-dns --regid=litefs-dns --clear-groups --reset-env)
-    [ ! -e "$venv.installed" ] || ! has_python "$venv" || return 0
+    [ ! -e "$venv.installed" ] || return 0
     touch "$CONFIG/dns_changed"
     id litefs-dns &> /dev/null || useradd --system --user-group --home-dir "$DNS" --shell /usr/sbin/nologin litefs-dns
     rm -rf "$venv.installed" "$venv"
     install -d -o litefs-dns -g litefs-dns "$venv"
-    quietly "${as_user[@]}" /usr/bin/python3 -m venv "$venv"
+    cp "$SITE/releases/$2/python_build" "$venv.python_build"
+    quietly "${as_user[@]}" "$(readlink "$SITE/pythons/$(content "$venv.python_build")/python")" -m venv "$venv"
     # PySyncObj needs this limit, as in templates/install.
     echo 'setuptools<78' | "${as_user[@]}" tee "$venv/limit.txt" > /dev/null
     quietly "${as_user[@]}" env PIP_CONSTRAINT="$venv/limit.txt" PIP_BUILD_CONSTRAINT="$venv/limit.txt" \
@@ -803,7 +784,7 @@ configure_dns() {
         rm -f "$CONFIG/dns_changed"
     fi
     for path in "$DNS"/*/; do
-        [[ $path = "$DNS/current/" || $path = "$DNS/$1/" ]] || rm -rf "${path%/}.installed" "$path"
+        [[ $path = "$DNS/current/" || $path = "$DNS/$1/" ]] || rm -rf "${path%/}".{installed,python_build} "$path"
     done
 }
 
@@ -1099,7 +1080,7 @@ remove_release() {
         rm -rf "$SITE/releases/.removed"
 }
 
-# Removes the releases that are not in use, and their virtual environments. Then makes the deploy durable.
+# Removes the releases that are not in use, their virtual environments and their Pythons. Then makes the deploy durable.
 clean() {
     local path used
     rm -f "$SITE/next"
@@ -1113,6 +1094,9 @@ clean() {
     used=$(readlink "$SITE"/releases/*/venv || true)
     for path in "$SITE"/venvs/*/; do
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
+    done
+    for path in "$SITE"/pythons/*; do
+        grep -qsxF "${path##*/}" "$SITE"/releases/*/python_build "$DNS"/*.python_build || rm -rf "$path/python" "$path"
     done
     if [ -e "$UNITS/litefs-site.socket" ]; then
         or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections

@@ -44,7 +44,7 @@ _ACCEPT_DATA_LOSS = Option("--accept-data-loss", "Agree to a loss of data withou
 _GOING_BACK = (_DRY_RUN, _REPLACE_SECRETS, _ACCEPT_DATA_LOSS)
 # `remove` and `abandon-lost` take these too, because they deploy afterwards with --update-requirements.
 _DEPLOYING = (
-    Option("--update-requirements", "Deploy with the newest versions that the requirements allow."),
+    Option("--update-requirements", "Deploy with the newest Python patch and packages that the project allows."),
     Option("--keep-serving", "Let the old release serve during the migrations, with the new tables."),
     _REPLACE_SECRETS,
     _ACCEPT_DATA_LOSS,

@@ -1,39 +1,63 @@
-"""Resolves the site's dependencies for its machines, starting from the deployed versions."""
+"""Chooses the site's Python and packages for its machines, starting from the deployed versions."""
 
 from __future__ import annotations
 
 import json
+import platform
 
 from litefs_django.deploy.commands.clearance import Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.site import Site
-from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.python_build import PythonBuild, choose_build
 from litefs_django.deploy.packing.release import PYLOCK, Release
 from litefs_django.deploy.packing.requirements import Requirements
-from litefs_django.deploy.packing.resolving import Resolution, Resolver, Unresolved, as_pylock
+from litefs_django.deploy.packing.resolving import Resolution, Resolver, as_pylock
+from litefs_django.deploy.packing.uv_runner import Unresolved, Uv
 
 
 def choose_versions(deployment: Deployment, clearance: Clearance, requirements: Requirements, site: Site) -> Resolution:
-    """Return the packages for the release, whose files the review has copied. Raise DeployError."""
+    """Return the Python and the packages for the release, whose files the review has copied. Raise DeployError."""
     cluster = deployment.cluster
     clearance.warnings += requirements.warnings
     deployed = ""
     release = clearance.deployed_release
-    resolver = Resolver(requirements, deployment.temporary / "site", preflight.find_targets(cluster), site.environment)
+    uv = Uv(requirements, deployment.temporary / "site", site.environment)
+    architectures = {machine.facts.architecture for machine in cluster.machines} - {""}
     try:
+        python = _choose_python(deployment, clearance, uv)
         if cluster.newest and release and not clearance.updates_requirements:
             deployed = _read_deployed(cluster.newest, release)
+        resolver = Resolver(uv, python, architectures or {"x86_64"})
         resolution = resolver.resolve(site.extras, is_asgi=site.is_asgi, deployed=deployed)
     except Unresolved as error:
         if not clearance.is_dry_run:
             raise
         clearance.warnings.append(f"A deploy would stop here, but the dry run goes on without versions. {error}")
-        return Resolution(requirements.root, [*requirements.lines, *requirements.locked])
+        python = PythonBuild(version=requirements.python.minor)
+        return Resolution(requirements.root, [*requirements.lines, *requirements.locked], python)
     # pip has chosen those versions, for one Python and from all indexes, so uv may be unable to keep one.
     if deployed and release and not release.has_pylock and (changed := resolution.replaced_among(deployed)):
         clearance.warnings.append(f"The machines get other versions instead of {', '.join(changed)}.")
     return resolution
+
+
+def _choose_python(deployment: Deployment, clearance: Clearance, uv: Uv) -> PythonBuild:
+    """Keep the deployed build while the project allows it."""
+    wanted = uv.requirements.python
+    if not wanted.is_this_computers:
+        clearance.warnings.append(
+            f"The machines get Python {wanted.minor} ({wanted.source}), but the checks on this computer use "
+            f"{platform.python_version()}. Make your virtual environment again with Python {wanted.minor}."
+        )
+    deployed = clearance.deployed_release.python if clearance.deployed_release else None
+    if deployed and wanted.allows(deployed.version) and not clearance.updates_requirements:
+        return deployed
+    python = choose_build(uv)
+    if deployed is None or deployed.name != python.name:
+        instead = f" instead of {deployed.name}" if deployed else ""
+        clearance.notes.append(f"The machines get Python {python.name}{instead} (version from {wanted.source}).")
+    return python
 
 
 def _read_deployed(machine: Machine, release: Release) -> str:

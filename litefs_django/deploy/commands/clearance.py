@@ -43,7 +43,7 @@ class Clearance:
         self.refusals = Refusals()
         self.warnings: list[str] = []  # the thread of `preflight` appends, too
         self.needs_env_file = False  # True if a finding advises a variable in that file
-        self.next_runs: list[str] = []  # a line for each scheduled command
+        self.notes: list[str] = []  # such as a line for each scheduled command
 
     def report(self) -> None:
         """Print the warnings, also if there are refusals."""
@@ -53,7 +53,7 @@ class Clearance:
             console.note(f"Warning: {self.without_unwritten_file(text)}")
         if self.deployed is None and self.needs_env_file and not exists(self._deployment.environment_path):
             console.note(f"There is no {env_file} yet. If you create it, add it to .gitignore.")
-        for text in self.next_runs:
+        for text in self.notes:
             console.note(text)
 
     def without_unwritten_file(self, text: str) -> str:

@@ -48,7 +48,7 @@ def run_prechecks(
             cluster.connect(stack)
             _check_names(cluster, clearance)
             dropping = run_in_thread(lambda: firewalls.find_dropping(cluster))
-            checking = run_in_thread(lambda: preflight.check_all(cluster, requirements, clearance.warnings.append))
+            checking = run_in_thread(lambda: preflight.check_all(cluster, clearance.warnings.append))
             newest = cluster.newest
             if newest is not None and preflight.has_domain(cluster, newest):
                 clearance.deployed_release = newest.read_release(newest.facts.current)
@@ -120,7 +120,7 @@ def _check_times(cluster: Cluster, clearance: Clearance) -> None:
             )
         elif found := parse_next_run(line):
             local = found.astimezone(timezone.get_default_timezone())
-            clearance.next_runs.append(f'"{command}" runs next on {local:%a %Y-%m-%d %H:%M %Z}.')
+            clearance.notes.append(f'"{command}" runs next on {local:%a %Y-%m-%d %H:%M %Z}.')
         elif "Next elapse: never" in line:
             clearance.warnings.append(f'"{command}" never runs, because {when!r} has no time in the future.')
 

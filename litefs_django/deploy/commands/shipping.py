@@ -16,7 +16,7 @@ from litefs_django.deploy.commands.prechecks import run_prechecks
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
-from litefs_django.deploy.packing.resolving import without_passwords
+from litefs_django.deploy.packing.uv_runner import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
 from litefs_django.deploy.review.first_fix import describe
 from litefs_django.deploy.rollout import installing

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import suppress
+from datetime import date
 from functools import partial
 
 from django.template.defaultfilters import filesizeformat
@@ -21,6 +22,7 @@ from litefs_django.deploy.machines.kept_copies import describe_newest_daily
 from litefs_django.deploy.machines.machine import MANAGE, Machine, names
 from litefs_django.deploy.machines.preflight import deployed_machines
 from litefs_django.deploy.machines.verdict import describe_release, print_verdict
+from litefs_django.deploy.packing.python_build import describe_age
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.installing import read_stored
 from litefs_django.deploy.rollout.switching import needing_restart
@@ -179,6 +181,11 @@ def _show_tables(console: Console, machines: Sequence[Machine]) -> None:
 def _describe_conditions(cluster: Cluster, console: Console, release: Release) -> Iterator[str]:
     if cluster.is_locked_by_other:
         yield "Another command of litefs_deploy is running, so the problems may be temporary."
+    if release.python and (age := describe_age(release.python, date.today())):
+        yield (
+            f"{age} apt does not update it. Run `{console.command('--update-requirements')}`, without a patch number "
+            "in .python-version."
+        )
     if old := too_old(cluster):
         yield f"The litefs_django on {names(old)} is too old for most subcommands. A deploy upgrades it."
     elif not cluster.absent and not any(map(cluster.is_outdated, cluster.machines)):

@@ -30,7 +30,7 @@ def update(cluster: Cluster, console: Console, /, **options: object) -> None:
     for machine in machines:
         _update(cluster, console, machine)
     console.note(f"Updated and rebooted: {names(machines)}." if machines else "The machines have all updates.")
-    console.note("For new versions of the site's Python packages, deploy with --update-requirements.")
+    console.note("For new versions of the site's Python and its packages, deploy with --update-requirements.")
 
 
 def _confirm_outage(cluster: Cluster, console: Console, machines: list[Machine]) -> None:

@@ -47,7 +47,6 @@ class Facts:
     architecture: str = ""
     cores: int = 0
     memory: int = 0  # bytes
-    python: str = ""
     boot: str = ""  # changes with each reboot
     addresses: Sequence[str] = ()
     listeners: Sequence[Listener] = ()
@@ -70,9 +69,8 @@ class Facts:
     is_locked: bool = False
 
     litefs: str = ""  # the paths of the installed programs
-    stored: Sequence[str] = ()  # the releases whose archive it has
-    releases: Sequence[str] = ()  # those of them that can run
-    formats: Mapping[str, int] = field(default_factory=dict)  # of the stored releases; 0 if one names none
+    releases: Sequence[str] = ()  # the installed ones, whose archives it has, too
+    formats: Mapping[str, int] = field(default_factory=dict)  # of these releases; 0 if one names none
     current: str = ""
     previous: str = ""
     last_served: str = ""  # the release that it had when it was pinned; "" unless it is pinned
@@ -101,7 +99,6 @@ class Facts:
             architecture=found["architecture"],
             cores=int(found["cores"] or 0),
             memory=int(found["memory"] or 0),
-            python=found["python"],
             boot=found["boot"],
             addresses=found["addresses"].split(),
             listeners=_parse_listeners(found["listeners"]),
@@ -122,7 +119,6 @@ class Facts:
             has_certificates=bool(found["certificates"]),
             is_locked=bool(found["is_locked"]),
             litefs=found["litefs"],
-            stored=found["stored"].split(),
             releases=found["releases"].split(),
             formats=_parse_formats(found["formats"]),
             current=found["current"],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
@@ -17,23 +16,19 @@ from litefs_django.deploy.machines.domains import BEHIND_NAT
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_side import addresses_of, addresses_of_machines
-from litefs_django.deploy.packing.requirements import Requirements
-from litefs_django.deploy.packing.resolving import Target
 from litefs_django.litefs.install.build import ARCHITECTURES
 
-# Minimal installations of Debian have no Python yet.
-_DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
+# Root's scripts need their Python 3.11, or a later one. A minimal installation has none yet.
+_OLDEST_SYSTEMS = {"debian": 12, "ubuntu": 24}
 # The minimum in bytes, and the advertised size of such a machine. The kernel reserves the difference.
 _MEMORY = (700 * 10**6, "1 GB")
 _WITNESS_MEMORY = (350 * 10**6, "512 MB")
 _HALF_CHANGED_SECRET = "The machines may have different secrets."
 
 
-def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callable[[str], None]) -> None:
-    """Check the machines, their Python and the domains for a deploy."""
+def check_all(cluster: Cluster, warn: Callable[[str], None]) -> None:
+    """Check the machines and the domains for a deploy."""
     checks = [partial(check_machines, cluster)]
-    if requirements is not None:
-        checks.append(partial(_check_python, cluster, requirements))
     if cluster.newest is not None or not cluster.absent:
         checks.append(partial(_check_domains, cluster))
     # `_check_system` refuses a new machine with too little memory. A site that runs on one must be able to ship a fix.
@@ -172,6 +167,9 @@ def _check_system(machine: Machine) -> None:
     facts = machine.facts
     if "debian" not in facts.os_family or not facts.has_systemd:
         raise DeployError(f"{machine} runs {facts.os}. litefs_deploy needs Debian or Ubuntu, with systemd.")
+    name, _, version = facts.os.partition(" ")
+    if version[:2].isdigit() and int(version[:2]) < _OLDEST_SYSTEMS.get(name, 0):
+        raise DeployError(f"{machine} runs {facts.os}, which is too old. Use Debian 12, Ubuntu 24.04, or a later one.")
     if not facts.node and (problem := _describe_small_memory(machine)):
         raise DeployError(problem)
     if machine.is_witness:
@@ -254,33 +252,6 @@ def _check_absent(cluster: Cluster) -> None:
             raise DeployError(message)
         if cluster.answers(machine.name):
             raise DeployError(f"{error}\nIts node is running, and would keep the old release. Repair its SSH access.")
-
-
-def _python_of(machine: Machine) -> str:
-    """Return the version that the machine has, or will get from its system; "" if it is unknown."""
-    return machine.facts.python or _DEBIAN_PYTHONS.get(machine.facts.os, "")
-
-
-def find_targets(cluster: Cluster) -> set[Target]:
-    """Return the kinds of the machines. If no machine's Python is known, assume that of this computer."""
-    known = [machine for machine in cluster.machines if _python_of(machine)]
-    targets = {Target.parse(_python_of(machine), machine.facts.architecture) for machine in known}
-    return targets or {Target.parse(platform.python_version(), "x86_64")}
-
-
-def _check_python(cluster: Cluster, requirements: Requirements) -> None:
-    for machine in filter(_python_of, cluster.machines):
-        version = _python_of(machine)
-        major, minor = map(int, version.split(".")[:2])
-        fix = "Use a newer version of Debian or Ubuntu on it"
-        if (major, minor) < (3, 11):
-            raise DeployError(f"{machine} has Python {version}, but litefs_django needs 3.11. {fix}.")
-        if (major, minor) < requirements.python:
-            needed = ".".join(map(str, requirements.python))
-            raise DeployError(
-                f"{machine} has Python {version}, but pyproject.toml requires {needed}. {fix}, or write "
-                f'">={major}.{minor}" there and update the lock file.'
-            )
 
 
 def _check_domains(cluster: Cluster) -> None:

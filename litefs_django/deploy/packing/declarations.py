@@ -46,12 +46,6 @@ class Pyproject:
             value = value.get(key, {})
         return value
 
-    def oldest_python(self) -> tuple[int, ...]:
-        """Return the lower bound for Python; () without one."""
-        declared = self.get("project.requires-python") or self.get("tool.poetry.dependencies.python")
-        found = re.search(r"(?:>=|~=?|==|\^)\s*(\d+)\.(\d+)", str(declared))
-        return tuple(map(int, found.groups())) if found else ()
-
     def declared(self) -> list[str]:
         """Return the requirements for production from the standard tables."""
         own = [f"{self.name}[{extra}]" for extra in self.extras]

@@ -41,7 +41,7 @@ def choose(project: Path) -> tuple[Path, Path | None]:
 
 
 def _choose_among(project: Path, names: Sequence[str], *, accepts_dynamic: bool) -> tuple[Path, Path] | None:
-    for directory in _directories(project):
+    for directory in directories(project):
         for path in _existing(directory, names):
             if _names_dependencies(path, accepts_dynamic=accepts_dynamic):
                 return directory, next(_more_exact_files(path), path)
@@ -52,11 +52,11 @@ def _existing(directory: Path, names: Iterable[str]) -> Iterator[Path]:
     return (directory / name for name in names if (directory / name).is_file())
 
 
-def _directories(project: Path) -> list[Path]:
+def directories(project: Path) -> list[Path]:
     """Return the directory of manage.py, and those above it that belong to the same git repository."""
-    directories = [project, *project.parents]
-    last = next((index for index, directory in enumerate(directories) if exists(directory / ".git")), 0)
-    return directories[: last + 1]
+    upwards = [project, *project.parents]
+    last = next((index for index, directory in enumerate(upwards) if exists(directory / ".git")), 0)
+    return upwards[: last + 1]
 
 
 def _names_dependencies(path: Path, *, accepts_dynamic: bool) -> bool:
@@ -113,5 +113,5 @@ def ignored_files(project: Path, root: Path, used: set[Path]) -> list[Path]:
     names = [*LOCKS, "pdm.lock", "requirements.txt", *_FOR_PRODUCTION]
     if any(path.name in _DECLARATIONS for path in used):
         names += _COMPILED
-    directories = [directory for directory in _directories(project) if directory.is_relative_to(root)]
-    return [path for directory in directories for path in _existing(directory, names) if path.resolve() not in used]
+    inside = [directory for directory in directories(project) if directory.is_relative_to(root)]
+    return [path for directory in inside for path in _existing(directory, names) if path.resolve() not in used]

@@ -25,7 +25,7 @@ PLATFORMS = [
         "python_version": f"3.{minor}",
         "python_full_version": f"3.{minor}.{micro}",
     }
-    for minor in range(11, 18)
+    for minor in range(14, 20)
     for micro in (0, 99)
     for processor in ("x86_64", "aarch64")
 ]

@@ -21,9 +21,10 @@ from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
-from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing import own_package, python_build
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.git import find_commit
+from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.resolving import Resolution
 from litefs_django.litefs.install import binary
@@ -32,7 +33,7 @@ from litefs_django.system.json_records import from_json
 MANIFEST = "release.json"
 PYLOCK = "pylock.toml"
 _ID_LENGTH = 12  # hexadecimal digits
-_SCRIPTS = ("run", "start", "install", "build", "add-hosts")
+_SCRIPTS = ("run", "start", "install", "install-python", "build", "add-hosts")
 # Each node has a directory in the release, beside these entries of the archive and of machine.sh.
 RESERVED_NAMES = {*_SCRIPTS, "environment", "fingerprint", "format", "installed", "site", "static", "unused", "venv"}
 
@@ -50,6 +51,7 @@ class Release:
     domain: str
     check_path: str
     other_domains: Sequence[str] = ()
+    python: PythonBuild | None = None  # releases of machine format 14 and earlier use the system's
     # These paths are relative to the directory "site" of the release.
     directories: Sequence[str] = ()  # they outlive the release
     uploads: str = ""  # MEDIA_ROOT, if the default storage is in the database
@@ -137,6 +139,8 @@ class ReleaseBuilder:
             "wheel": shlex.quote(own_package.WHEEL_NAME),
             "static_releases": ("current", "next", "previous"),
             "requirements": self._requirements,
+            "python": self._requirements.python,
+            "python_variables": python_build.VARIABLES,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
             "application": repr(f"{kind}({site.application!r})"),
             "proxy_fix": PROXY_FIX,
@@ -186,6 +190,7 @@ class ReleaseBuilder:
             domain=site.deploy.domains[0],
             other_domains=site.deploy.domains[1:],
             check_path=site.deploy.check_path,
+            python=self._requirements.python,
             directories=self._outermost_directories(),
             uploads=site.media_root if site.stores_uploads else "",
             shared=site.shared,
@@ -206,6 +211,7 @@ class ReleaseBuilder:
             "fingerprint": release.fingerprint.encode(),
             # `changed_settings.as_text` makes this key. machine.sh compares this file between releases.
             "lease_ttl": site.node_settings.get('LITEFS["LEASE_TTL"]', "").encode(),
+            "python_build": self._requirements.python.name.encode(),
             "format": str(layout.MACHINE_FORMAT).encode(),
             PYLOCK: self._requirements.pylock.encode(),  # it has paths of this computer, so no id includes it
         } | contents

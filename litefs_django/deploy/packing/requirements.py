@@ -16,6 +16,7 @@ from litefs_django.deploy.packing import dependency_files
 from litefs_django.deploy.packing.declarations import Pyproject
 from litefs_django.deploy.packing.lock_files import LEFT_OUT
 from litefs_django.deploy.packing.pip_format import hashes_in, is_option, local_path, package_name, parse, relocate
+from litefs_django.deploy.packing.wanted_python import WantedPython, find_wanted_python
 from litefs_django.system.extras import REQUIREMENTS
 
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
@@ -28,11 +29,11 @@ class Requirements:
     """All lines have pip's format, with paths relative to `root`."""
 
     root: Path  # the directory to deploy
+    python: WantedPython
     source: str = ""  # the file that names the dependencies, relative to `root`
     lines: Sequence[str] = ()  # pip's options, and the requirements to resolve
     constraints: Sequence[str] = ()
     locked: Sequence[str] = ()  # the machines install these as they are, so uv needs none of their files
-    python: tuple[int, ...] = ()  # the oldest version that pyproject.toml allows
     warnings: Sequence[str] = ()
 
     @property
@@ -45,10 +46,12 @@ class Requirements:
 def find_requirements(project: Path) -> Requirements:
     """Read the site's dependencies from a file beside manage.py, or above it in the same git repository."""
     root, path = dependency_files.choose(project)
+    pyproject = Pyproject(root)
+    python = find_wanted_python(project, pyproject)
     if path is None:  # as after startproject
         warning = "The project lists no dependencies, so the machines get only Django. Write a requirements.txt."
-        return Requirements(root=root, lines=["django~={}.{}.0".format(*django.VERSION)], warnings=[warning])
-    pyproject = Pyproject(root)
+        lines = [f"django~={django.VERSION[0]}.{django.VERSION[1]}.0"]
+        return Requirements(root=root, python=python, lines=lines, warnings=[warning])
     used = {path.resolve()}
     lines, constraints = dependency_files.read(root, path, used)
     root, names = _for_machines(lines, root, path, pyproject.name)
@@ -69,7 +72,7 @@ def find_requirements(project: Path) -> Requirements:
         lines=lines,
         constraints=constraints,
         locked=locked,
-        python=pyproject.oldest_python(),
+        python=python,
         warnings=[_describe_ignored(other.relative_to(root), source) for other in ignored],
     )
 

@@ -1,7 +1,7 @@
 """uv chooses the version of each package once, on this computer, so that all machines get the same files.
 
-The result holds for each Linux with the machines' oldest Python or a later one, so a release can also be installed on
-a replaced or upgraded machine. The release stores uv's own result, from which the next deploy starts:
+The result holds for each Linux with the release's Python, so a release can also be installed on a replaced machine
+with another processor. The release stores uv's own result, from which the next deploy starts:
 
     # DIGEST OF THE INPUTS
     lock-version = "1.0"
@@ -13,45 +13,38 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import re
-import subprocess
-import sys
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from packaging.utils import canonicalize_name
 from packaging.version import Version
-from uv import find_uv_bin
 
-from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.lock_files import LEFT_OUT, pylock_line
 from litefs_django.deploy.packing.pip_format import (
     always_applies,
     hashes_in,
-    is_option,
     may_apply,
     package_name,
     parse,
     relocate,
 )
-from litefs_django.deploy.packing.requirements import Requirements
+from litefs_django.deploy.packing.python_build import PythonBuild
+from litefs_django.deploy.packing.uv_runner import Conflict, Uv
 
 # The first versions that the tests do not run. Our workers extend their internals (tests/unit/contracts/README.md).
 # Before 1.0, each minor version counts as a major one: uvicorn 0.36 has removed a method that its worker called.
 SERVER_LIMITS = ("gunicorn<28", "uvicorn<0.60", "uvicorn-worker<0.5")
 _WSGI_SERVER = ("gunicorn>=21.2",)  # gunicorn 20 needs pkg_resources, which is gone
 _ASGI_SERVER = (*_WSGI_SERVER, "uvicorn[standard]>=0.23", "uvicorn-worker>=0.2")
-_ONLY_FOR_UV = ("-r", "-c", "--requirement", "--constraint", "--require-hashes")  # pip gets only the result
-_INDEX_OPTIONS = ("-i", "--index-url", "--extra-index-url")
 # All machines. uv writes this marker in the same order.
 _LINUX = "implementation_name == 'cpython' and platform_python_implementation == 'CPython' and sys_platform == 'linux'"
-_COMPILER = ("gcc", "libc6-dev", "python3-dev")
+_COMPILER = ("gcc", "libc6-dev")
 # Packages that publish no wheels for Linux, and what they need from Debian besides the compiler.
 _SOURCE_ONLY = {
     "gssapi": ["libkrb5-dev"],
@@ -80,33 +73,13 @@ _KNOWN_DEPENDENCIES: dict[str, list[str]] = {name: [] for name in (*_SOURCE_ONLY
 }
 
 
-class Unresolved(DeployError):
-    """uv could not look for versions, usually because an index does not answer."""
-
-
-class _Conflict(DeployError):
-    """No versions meet the requirements, or uv cannot get a package."""
-
-
-class Target(NamedTuple):
-    """A kind of machine."""
-
-    python: Version
-    architecture: str
-
-    @classmethod
-    def parse(cls, python: str, architecture: str) -> Target:
-        """Ignore a suffix of the version, as in 3.15.0rc1 or 3.13.5+."""
-        return cls(Version(re.split(r"[^\d.]", python)[0]), architecture)
-
-
 @dataclass(frozen=True)
 class Resolution:
     """The packages that the machines install for the site."""
 
     root: Path  # the directory to deploy
     lines: list[str]  # exactly those of the release's requirements.txt
-    python: tuple[int, ...] = ()  # the oldest version for which the lines are complete
+    python: PythonBuild
     pylock: str = ""  # uv's result; its URLs can have passwords
 
     @property
@@ -122,6 +95,10 @@ class Resolution:
             packages.update(_NEEDED_TO_RUN.get(wanted.name, ()))
             if wanted.name in _SOURCE_ONLY and not (wanted.url or "").endswith(".whl"):
                 packages.update(_COMPILER, _SOURCE_ONLY[wanted.name])
+        built = (package for package in tomllib.loads(self.pylock).get("packages", ()) if "sdist" in package)
+        # Such as lz4 on a new Python. A package that is known to be plain Python needs no compiler.
+        if any(not package.get("wheels") and package["name"] != "pysyncobj" for package in built):
+            packages.update(_COMPILER)
         if any("git+" in line for line in self.lines):
             packages.add("git")
         return sorted(packages)
@@ -142,22 +119,15 @@ def _uses_project_files(lines: Sequence[str]) -> bool:
 
 
 class Resolver:
-    """Runs uv in `copy`, a copy of the release's files, and writes its own files beside that directory."""
+    """Chooses the packages for this Python. Each needs a file for each of the `architectures`."""
 
-    def __init__(
-        self, requirements: Requirements, copy: Path, targets: Collection[Target], environment: Mapping[str, str]
-    ) -> None:
-        self._requirements = requirements
-        self._copy = copy
-        self._python = min(target.python for target in targets)
-        self._kinds = sorted({(target.python.major, target.python.minor, target.architecture) for target in targets})
-        self._output = copy.with_name("pylock.toml")
-        named = re.findall(r"\$\{(\w+)\}", "\n".join([*requirements.lines, *requirements.constraints]))
-        # A package's build gets none of the site's other secrets.
-        self._secrets = {name: environment[name] for name in named if environment.get(name)}
-        self._variables = self._secrets | {
-            name: value for name, value in environment.items() if name.startswith("PIP_")
-        }
+    def __init__(self, uv: Uv, python: PythonBuild, architectures: Collection[str]) -> None:
+        self._uv = uv
+        self._requirements = uv.requirements
+        self._python = python
+        self._architectures = sorted(architectures)
+        self._machines = "python_full_version == '{}.{}.*' and ".format(*Version(python.version).release) + _LINUX
+        self._output = uv.directory / "pylock.toml"
 
     def resolve(self, extras: Collection[str], *, is_asgi: bool, deployed: str = "") -> Resolution:
         """Keep the versions of the `deployed` pylock where the requirements allow it. Raise DeployError."""
@@ -165,36 +135,22 @@ class Resolver:
         own = [str(needed).partition(";")[0] for needed in wanted]
         own += _ASGI_SERVER if is_asgi else _WSGI_SERVER
         requirements = self._requirements
-        inputs = [requirements.lines, requirements.constraints, own, SERVER_LIMITS, self._kinds, self._variables]
+        inputs = [requirements.lines, requirements.constraints, own, SERVER_LIMITS, self._uv.variables]
+        inputs += [self._python.version, self._architectures]
         heading = f"# {hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()}\n"
         pylock = deployed
         if not deployed.startswith(heading) or _uses_project_files(requirements.lines):
-            pylock = heading + self._compile_for_pythons(own, deployed)
-        return Resolution(requirements.root, self._as_lines(pylock), self._python.release[:2], pylock)
+            self._write_project(own)
+            pylock = heading + self._compile_tested(deployed)
+        return Resolution(requirements.root, self._as_lines(pylock), self._python, pylock)
 
-    def _compile_for_pythons(self, own: Sequence[str], deployed: str) -> str:
-        """Return uv's result for the machines' Pythons, and for later ones if all packages have files for those."""
-        major, minor, _ = self._kinds[-1]
-        present = f"python_full_version < '{major}.{minor + 1}' and "
-        later = f"python_full_version >= '{major}.{minor + 1}' and "
-        self._write_project(own, [present + _LINUX, later + _LINUX])
-        with suppress(_Conflict):
-            return self._compile_tested(deployed)
-        self._write_project(own, [present + _LINUX])
-        # A later Python tries the same packages. With the upper bound, pip would install none.
-        pylock = self._compile_tested(deployed).replace(present, "")
-        return pylock.replace(f"version == '{major}.{minor}.*'", f"version >= '{major}.{minor}'")
-
-    def _write_project(self, own: Sequence[str], environments: Sequence[str]) -> None:
+    def _write_project(self, own: Sequence[str]) -> None:
         """Write our requirements as a project, so that uv's explanations name it. JSON's lists are valid TOML."""
-        kinds = [
-            f"{_LINUX} and python_version == '{major}.{minor}' and platform_machine == '{architecture}'"
-            for major, minor, architecture in self._kinds
-        ]
+        kinds = [f"{self._machines} and platform_machine == '{architecture}'" for architecture in self._architectures]
         lines = ["[project]", 'name = "litefs-deploy"', 'version = "0"', f"dependencies = {json.dumps(own)}"]
         lines += [
             "[tool.uv]",
-            f"environments = {json.dumps(environments)}",
+            f"environments = {json.dumps([self._machines])}",
             f"required-environments = {json.dumps(kinds)}",
         ]
         lines.append(f"exclude-dependencies = {json.dumps(LEFT_OUT)}")
@@ -204,69 +160,39 @@ class Resolver:
         for version in ("0.2.0", "0.3.0"):
             lines += ["[[tool.uv.dependency-metadata]]", 'name = "uvicorn-worker"', f'version = "{version}"']
             lines.append('requires-dist = ["gunicorn", "uvicorn<0.36"]')
-        self._copy.with_name("pyproject.toml").write_text("\n".join(lines))
+        (self._uv.directory / "pyproject.toml").write_text("\n".join(lines))
 
     def _compile_tested(self, deployed: str) -> str:
         """Return uv's result with tested versions of the server, except where the site needs later ones."""
-        with suppress(_Conflict):
+        with suppress(Conflict):
             return self._compile(SERVER_LIMITS, deployed)
         limits: list[str] = []
         pylock = self._compile(limits, deployed)
         for limit in SERVER_LIMITS:
-            with suppress(_Conflict):
+            with suppress(Conflict):
                 pylock = self._compile([*limits, limit], deployed)
                 limits.append(limit)
         return pylock
 
     def _compile(self, limits: Sequence[str], deployed: str) -> str:
-        directory = self._copy.parent
+        directory = self._uv.directory
         constraints = directory / "constraints.txt"
         constraints.write_text("\n".join([*self._requirements.constraints, *limits]), "utf-8")
         self._output.write_text(deployed or as_pylock([]), "utf-8")
-        command = [find_uv_bin(), "pip", "compile", "-", f"--project={directory}", "--no-emit-package=litefs-deploy"]
-        command += [f"--constraints={constraints}", f"--output-file={self._output}", "--quiet", "--color=never"]
-        command += ["--universal", "--fork-strategy=fewest", f"--python-version={self._python}", "--no-header"]
-        command += [f"--python={sys.executable}", "--no-sources"]
-        if not deployed:
-            command.append("--upgrade")
-        environment = {**os.environ, **self._variables}
-        lines = _with_options(self._requirements.lines, environment)
-        # URLs with passwords stay out of the list of processes.
-        text = "\n".join([*lines, f"litefs-deploy @ {directory.as_uri()}"])
-        environment = self._uv_variables(lines) | environment
-        ended = subprocess.run(
-            command, input=text, cwd=self._copy, env=environment, capture_output=True, encoding="utf-8", check=False
-        )
-        if ended.returncode:
-            reason = without_passwords(self._hide_secrets(ended.stderr.strip())).replace(f"{self._copy}/", "")
-            source = self._requirements.source or "the site"
-            kind = _Conflict if ended.returncode == 1 else Unresolved
-            raise kind(
-                f"uv cannot resolve the dependencies of {source} for the machines' Python {self._python}:\n{reason}\n"
-                "If versions conflict, change yours, and update the lock file if you have one. This computer must "
-                "reach each index and repository. For a private index, add to the environment file: "
-                "PIP_EXTRA_INDEX_URL=https://USER:PASSWORD@HOST/PATH"
-            )
+        version = Version(self._python.version).base_version
+        arguments = ["compile", "-", "--no-emit-package=litefs-deploy", f"--constraints={constraints}", "--no-header"]
+        arguments += [f"--output-file={self._output}", "--universal", "--fork-strategy=fewest"]
+        arguments += [f"--python-version={version}", *(() if deployed else ["--upgrade"])]
+        lines = [*self._requirements.lines, f"litefs-deploy @ {directory.as_uri()}"]
+        source = self._requirements.source or "the site"
+        self._uv.pip(arguments, lines, f"resolve the dependencies of {source} for the machines' Python {version}")
         return self._output.read_text("utf-8")
-
-    def _uv_variables(self, lines: Sequence[str]) -> dict[str, str]:
-        """Return uv's variables, mostly for those of pip's options that it ignores in a file."""
-        variables = {"UV_NO_WRAP": "1"}  # a line break in a URL would keep its password from being hidden
-        if hosts := re.findall(r"^--trusted-host[=\s]+(\S+)", "\n".join(lines), re.MULTILINE):
-            variables["UV_INSECURE_HOST"] = " ".join(hosts)
-        if "--pre" in lines:
-            variables["UV_PRERELEASE"] = "allow"
-        # uv takes a package only from the first index that has its name. Hashes make that protection unnecessary.
-        if self._requirements.has_all_hashes:
-            variables["UV_INDEX_STRATEGY"] = "unsafe-first-match"
-        return variables
 
     def _as_lines(self, pylock: str) -> list[str]:
         """Return the lines for pip: its options, the lock file's packages, and those that uv has added."""
         requirements = self._requirements
-        options = [line for line in requirements.lines if is_option(line) and not line.startswith(_ONLY_FOR_UV)]
         locked = {wanted.name for wanted in map(parse, requirements.locked) if wanted and always_applies(wanted)}
-        lines = [*options, *requirements.locked]
+        lines = [*self._uv.options, *requirements.locked]
         for package in tomllib.loads(pylock)["packages"]:
             if package["name"] not in locked:
                 lines += map(self._as_portable, pylock_line(package, self._given_hashes(package)))
@@ -283,24 +209,8 @@ class Resolver:
 
     def _as_portable(self, line: str) -> str:
         """Return a line of uv's without this computer's paths and the site's secrets."""
-        line = re.sub(f" ; {_LINUX}(?= --|$)", "", line)
-        return self._hide_secrets(relocate(line, self._copy.parent, self._copy))
-
-    def _hide_secrets(self, text: str) -> str:
-        """Replace the secret values by their variables. uv may have quoted some of their characters."""
-        names = sorted(self._secrets, key=lambda name: -len(self._secrets[name]))
-        patterns = ("".join(f"(?:{re.escape(c)}|%{ord(c):02X})" for c in self._secrets[name]) for name in names)
-        values = re.compile("|".join(f"({pattern})" for pattern in patterns))
-
-        def hide(url: re.Match[str]) -> str:
-            return values.sub(lambda found: f"${{{names[(found.lastindex or 0) - 1]}}}", url[0])
-
-        return re.sub(r"https?://\S+|(?<=://)\S+", hide, text) if names else text
-
-
-def without_passwords(text: str) -> str:
-    """Mask the user and the password in each HTTP URL, unless a variable holds them."""
-    return re.sub(r"(https?://)(?![^\s/]*\$\{\w+\}@)[^\s/]+@", r"\1****@", text)
+        line = re.sub(rf" ; python_full_version (== '[\d.]+\*'|< '3\.\d+') and {_LINUX}(?= --|$)", "", line)
+        return self._uv.hide_secrets(relocate(line, self._uv.directory, self._uv.copy))
 
 
 def as_pylock(installed: Sequence[Mapping[str, Any]]) -> str:
@@ -313,16 +223,3 @@ def as_pylock(installed: Sequence[Mapping[str, Any]]) -> str:
             values |= {"vcs.commit-id": vcs["commit_id"], "vcs.requested-revision": vcs.get("requested_revision")}
         lines += ["[[packages]]", *(f"{key} = {json.dumps(value)}" for key, value in values.items() if value)]
     return "\n".join(lines)
-
-
-def _with_options(lines: Sequence[str], variables: Mapping[str, str]) -> list[str]:
-    """Add the options for pip's variables, which uv ignores. Of the indexes, keep those that pip would use."""
-    result = ["--no-index"] if variables.get("PIP_NO_INDEX", "").lower() in ("1", "on", "true", "yes") else []
-    for option in ("index-url", "extra-index-url", "find-links", "trusted-host"):
-        values = variables.get(f"PIP_{option.upper().replace('-', '_')}", "").split()
-        result += [f"--{option} {value}" for value in values]
-    for line in lines:
-        if line.startswith(("-i", "--index-url")):  # it replaces all earlier ones
-            result = [earlier for earlier in result if not earlier.startswith(_INDEX_OPTIONS)]
-        result.append(line)
-    return [line for line in result if "--no-index" not in result or not line.startswith(_INDEX_OPTIONS)]

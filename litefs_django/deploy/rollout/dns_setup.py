@@ -193,7 +193,9 @@ class DnsSetup:
         if config is None:
             return
         cluster = self._cluster
-        self._program = program or hashlib.sha256(own_package.make_wheel() + config.provider.encode()).hexdigest()[:12]
+        assert release.python is not None  # no command installs a release that is too old
+        parts = own_package.make_wheel() + f"{config.provider} {release.python.name}".encode()
+        self._program = program or hashlib.sha256(parts).hexdigest()[:12]
         with self._console.step("Installing the DNS service"):
             arguments = (self._program, release.id, f"dns-lexicon[{config.provider}]")
             cluster.each(lambda machine: machine.change("install_dns", *arguments), cluster.data_nodes, may_die=True)

@@ -99,7 +99,7 @@ def read_stored(cluster: Cluster, id: str) -> Release:
 def find_stored(cluster: Cluster, id: str) -> Machine:
     """Return a machine that has the archive of this release. Raise DeployError."""
     for machine in cluster.machines:
-        if id in machine.facts.stored:
+        if id in machine.facts.releases:
             return machine
     raise DeployError(f"No machine that answers has release {id}.")
 

@@ -32,7 +32,7 @@ class OldSecrets:
         if present == earlier:
             return cls(earlier, [], [])
         # Without the present release, each earlier value may differ.
-        is_stored = any(present in machine.facts.stored for machine in cluster.machines)
+        is_stored = any(present in machine.facts.releases for machine in cluster.machines)
         new = read_variables(find_stored(cluster, present), present) if is_stored else {}
         old = read_variables(find_stored(cluster, earlier), earlier)
         returning = {name for name, value in old.items() if value and value != new.get(name)}

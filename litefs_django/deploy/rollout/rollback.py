@@ -83,7 +83,7 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
     # A deploy that has pinned the machines may have moved the uploads, although it has not switched.
     present = last.target if last.action == DEPLOY and is_any_pinned(cluster) else history.deployed
     for id in dict.fromkeys([history.deployed, present]):
-        if any(id in machine.facts.stored for machine in cluster.machines) and not history.is_rolling_back:
+        if any(id in machine.facts.releases for machine in cluster.machines) and not history.is_rolling_back:
             releases = installing.read_stored(cluster, id), installing.read_stored(cluster, target)
             check_sharing(console, *releases, "Roll back nevertheless")
     release = _go_back(cluster, console, directory, history, links)
@@ -240,7 +240,7 @@ def _confirm(console: Console, way: WayBack, intent: Intent, failed: FailedDeplo
 
 def find_sources(cluster: Cluster, history: History, targets: set[str]) -> list[str]:
     """Return the releases whose migrations a rollback may have to unapply."""
-    stored = {id for machine in cluster.machines for id in machine.facts.stored} - targets
+    stored = {id for machine in cluster.machines for id in machine.facts.releases} - targets
     return [id for id in dict.fromkeys([*history.others, history.good]) if id in stored]
 
 

@@ -34,13 +34,15 @@ LOG = (
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """CI runs other stages beside the first tests, which need only one core."""
-    items.sort(key=lambda item: not item.name.startswith(("test_loss_of_all_machines", "test_upgrade_from")))
+    items.sort(
+        key=lambda item: not item.name.startswith(("test_loss_of_all_machines", "test_upgrade_from", "test_a_new_uv"))
+    )
 
 
 @pytest.fixture(scope="session")
 def can_boot() -> None:
     require("only root can start machines" if os.geteuid() else None)
-    require(None if sys.version_info[:2] == (3, 11) else "the user's computer has Python 3.11: use tox run -e deploy")
+    require(None if django.VERSION[:2] == (5, 2) else "the user's computer has Django 5.2: use tox run -e deploy")
     for program in PROGRAMS:
         require_program(program)
 
@@ -65,7 +67,7 @@ def more_debs() -> list[str]:
 
 @pytest.fixture
 def wheels(can_boot: None) -> Path:
-    """For both versions of Debian. A test copies its own to `machines.wheels`."""
+    """A test copies its own to `machines.wheels`."""
     return cached_wheels("django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker", debian=13)
 
 

@@ -22,6 +22,7 @@ from typing import Any
 
 import psutil
 
+from tests.support import python_builds
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy import caddy_repository
 from tests.system.deploy.cache import built_today
@@ -35,7 +36,7 @@ FOR_A_SITE = ("caddy", "ca-certificates", "curl", "fuse3", "nftables", "python3-
 STRICT_SETUPTOOLS = "78.0.1"  # rejects a key in the setup.cfg of PySyncObj, as a future version will
 
 _SUITES = {12: "bookworm", 13: "trixie"}
-_PYTHONS = {12: "3.11", 13: "3.13"}
+_PYTHONS = {12: "3.11", 13: "3.13"}  # earlier releases run these
 _KEYRING = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
 # Without "volatile", each sync(1) of a machine would wait for the writes of all tests.
 _BOOT = """
@@ -128,8 +129,8 @@ def _own_requirements() -> list[str]:
     return metadata.requires("litefs-django") or []
 
 
-def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12) -> None:
-    """Add these packages, and all that litefs_django may need, for this Python and for that of the machines.
+def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12, python: str = "") -> None:
+    """Add these packages, and all that litefs_django may need, for this Python, and for `python` or else Debian's.
 
     As in the real index, PySyncObj has no wheel, except in the folder `built`. The newest setuptools cannot build it.
     """
@@ -143,13 +144,26 @@ def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12) -> N
     as_published = [f"pysyncobj=={wheel.name.split('-')[1]}", f"setuptools=={STRICT_SETUPTOOLS}"]
     run(*pip, "download", "--no-cache-dir", "--no-binary=pysyncobj", f"--dest={directory}", *as_published, env=limited)
     native = {"==".join(path.name.split("-")[:2]) for path in directory.glob("*-cp3*-cp3*.whl")}
-    run(*pip, "download", "--no-deps", f"--python-version={_PYTHONS[debian]}", f"--dest={directory}", *native)
+    if python == "3.15":
+        (lz4,) = (pin for pin in native if pin.startswith("lz4=="))
+        native.remove(lz4)
+        run(*pip, "download", "--no-binary=lz4", f"--dest={directory}", lz4, "pkgconfig", "setuptools-scm", "wheel")
+    run(*pip, "download", "--no-deps", f"--python-version={python or _PYTHONS[debian]}", f"--dest={directory}", *native)
 
 
-def cached_wheels(*requirements: str, debian: int) -> Path:
+def cached_wheels(*requirements: str, debian: int, python: str = "") -> Path:
     """Return a directory that `fill_with_wheels` has filled today. Do not change it."""
-    inputs = (requirements, debian, _own_requirements(), STRICT_SETUPTOOLS)
-    return built_today("wheels", inputs, lambda directory: fill_with_wheels(directory, *requirements, debian=debian))
+    inputs = (requirements, debian, python, sys.version_info[:2], _own_requirements(), STRICT_SETUPTOOLS)
+    return built_today(
+        "wheels", inputs, lambda path: fill_with_wheels(path, *requirements, debian=debian, python=python)
+    )
+
+
+def python_mirror() -> Path:
+    """Return a directory with builds of Python and their list, which the machines have as /mirror/pythons."""
+    versions = python_builds.VERSIONS.values()
+    seen_as = Path("/mirror/pythons")
+    return built_today("pythons", versions, lambda path: python_builds.publish(path, *versions, seen_as=seen_as))
 
 
 def address(number: int) -> str:
@@ -287,6 +301,7 @@ class Machines(CleanedUp):
         options = [f"--machine={name}", f"--directory={disk}/root", f"--network-namespace-path=/proc/{pid}/ns/net"]
         options += [f"--bind={disk}/fuse:/dev/fuse", f"--bind-ro={self._debs}:/mirror/debs"]
         options += [f"--bind-ro={self.wheels}:/mirror/wheels", f"--bind={self.directory}/shared:/shared"]
+        options += [f"--bind-ro={python_mirror()}:/mirror/pythons"]
         # For Docker, which cannot store images on an overlay.
         options += [
             f"--bind={disk}/docker:/var/lib/docker",
@@ -326,6 +341,7 @@ class Machines(CleanedUp):
         for directory in (
             etc / "ssh" / "sshd_config.d",
             etc / "sudoers.d",
+            etc / "uv",
             etc / "apt/apt.conf.d",
             etc / "systemd/system/litefs-updates.timer.d",
             etc / "systemd/system/litefs-site.service.d",
@@ -342,6 +358,7 @@ class Machines(CleanedUp):
             "passwd": f"{(system / 'etc/passwd').read_text()}admin:*:1000:100::/:/bin/sh\n",
             # Python compiles the few modules that are used.
             "pip.conf": f"[global]\nno-index = true\nfind-links = {links}\n[install]\ncompile = false\n",
+            "uv/uv.toml": 'python-downloads-json-url = "/mirror/pythons/pythons.json"\n',
             # No test may depend on the time of day.
             "systemd/system/litefs-updates.timer.d/off.conf": "[Unit]\nConditionPathExists=/run/allow-updates\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",

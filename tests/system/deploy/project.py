@@ -26,7 +26,7 @@ import psutil
 
 from tests.support.machine import litefs, wait_until
 from tests.support.network import enter_namespace
-from tests.system.deploy.machines import COMPUTER, Machines, address, run
+from tests.system.deploy.machines import COMPUTER, Machines, address, python_mirror, run
 
 DOMAIN = "guestbook.test"
 BY_NAME = 0  # in place of a machine's number: any one that the domain points to
@@ -156,11 +156,12 @@ class Project:
         self.machines = machines
         self.path = machines.directory / name
         self.release = 1
+        self.python = sys.executable  # runs manage.py
         self.variables: dict[str, str] = {}  # for manage.py
 
     def create(self) -> None:
-        self.path.mkdir()
-        run(sys.executable, "-m", "django", "startproject", "mysite", self.path, env=self._environment())
+        self.path.mkdir(exist_ok=True)
+        run(self.python, "-m", "django", "startproject", "mysite", self.path, env=self._environment())
         self.manage("startapp", "guestbook")
         for name, text in _FILES.items():
             self.write(name, dedent(text).lstrip())
@@ -180,6 +181,7 @@ class Project:
         # The computer uses the same mirror as the machines.
         links = " ".join(str(path) for path in (wheels, wheels / "built") if path.is_dir())
         mirror = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": links, "UV_CACHE_DIR": str(directory / "uv")}
+        mirror["UV_PYTHON_DOWNLOADS_JSON_URL"] = str(python_mirror() / "pythons.json")
         return inherited | mirror | {"SSL_CERT_FILE": str(directory / "root.pem")} | self.variables
 
     def write(self, name: str, text: str) -> None:
@@ -208,7 +210,7 @@ class Project:
         for directory in list(self.path.rglob("__pycache__")):
             shutil.rmtree(directory)
         return subprocess.Popen(
-            [*self.machines.enter(self.machines.computer, self.path), sys.executable, "manage.py", *arguments],
+            [*self.machines.enter(self.machines.computer, self.path), self.python, "manage.py", *arguments],
             env=self._environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

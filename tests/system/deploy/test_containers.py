@@ -17,6 +17,7 @@ import pytest
 from litefs_django.deploy.packing.own_package import WHEEL_NAME, make_wheel
 from tests.support.machine import ROOT, built_once, conda_package, litefs, wait_until
 from tests.support.markdown import code_after
+from tests.support.python_builds import VERSIONS, archive
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
 
@@ -55,15 +56,16 @@ def commands(after: str) -> str:
 
 
 def python_image(target: Path) -> None:
-    """Write a stand-in for python:3.14-slim. It has Debian 13's Python, whose pip uses the mirror."""
+    """Write a stand-in for python:3.14-slim. It has Debian 13, and a Python whose pip uses the mirror."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         root = Path(directory) / "root"
         keyring = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
         # The containers reach no Debian mirror, so the image has the packages that the Dockerfile installs.
-        packages = "--include=fuse3,git,netbase,tzdata,tzdata-legacy,python3-venv"
+        packages = "--include=fuse3,git,netbase,tzdata,tzdata-legacy,ca-certificates"
         run("mmdebstrap", "--variant=minbase", packages, keyring, "trixie", root)
         (root / "etc/apt/sources.list").write_text("")
-        run("chroot", root, "/usr/bin/python3", "-m", "venv", "/usr/local")
+        run("tar", "--extract", f"--file={archive(VERSIONS['3.14'])}", f"--directory={root}/opt")
+        run("chroot", root, "/opt/python/bin/python3", "-m", "venv", "/usr/local")
         pip = f"[global]\nno-index = true\nfind-links = {MIRROR}/\ntrusted-host = {COMPUTER}\n"
         (root / "etc/pip.conf").write_text(pip)
         run("tar", "--create", f"--file={target}", f"--directory={root}", ".")
@@ -75,7 +77,7 @@ def download_wheels(directory: Path) -> None:
     limited = os.environ | {"PIP_BUILD_CONSTRAINT": str(ROOT / "tests/build-constraints.txt")}
     run(*pip, "wheel", f"--wheel-dir={directory}", "pysyncobj", env=limited)
     platforms = [f"--platform=manylinux{each}_x86_64" for each in ("2014", "_2_17", "_2_28", "_2_34")]
-    options = [f"--dest={directory}", f"--find-links={directory}", "--python-version=3.13", "--only-binary=:all:"]
+    options = [f"--dest={directory}", f"--find-links={directory}", "--only-binary=:all:"]
     run(*pip, "download", *options, *platforms, *own, "gunicorn", "setuptools", "setuptools-scm", "whitenoise")
 
 
@@ -88,7 +90,7 @@ def docker(can_boot: None) -> Iterator[Machines]:
         wheels = built_today("docker", metadata.requires("litefs-django"), download_wheels)
         shutil.copytree(wheels, mirror, dirs_exist_ok=True)
         (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
-        (mirror / "python.tar").symlink_to(built_once("python-slim-fuse3.tar", python_image))
+        (mirror / "python.tar").symlink_to(built_once("python-3.14-slim.tar", python_image))
         (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")
         machines.start_on_computer([sys.executable, "-m", "http.server", "-b", COMPUTER, "-d", mirror, "8080"], "log")
         machines.boot(1)

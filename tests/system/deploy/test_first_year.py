@@ -17,7 +17,7 @@ from tests.support.machine import wait_until
 from tests.support.name_server import TOKEN
 from tests.system.deploy.machines import COMPUTER, SYSTEM, Machines, debian_mirror
 from tests.system.deploy.project import BY_NAME, DOMAIN, Project, request, visitors
-from tests.system.deploy.saved_site import FIRST, MANAGE, MODELS, page, texts, turn_on
+from tests.system.deploy.saved_site import FIRST, MODELS, page, texts, turn_on
 from tests.system.deploy.test_dns import start_name_server, wait_for_records
 
 SETTINGS = "litefs_settings.py"
@@ -245,7 +245,7 @@ def test_recovery_with_obstacles(deployed: Project, machines: Machines) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("debian", [12])
-def test_new_python_and_new_packages(project: Project, machines: Machines) -> None:
+def test_a_newer_debian_leaves_the_site_alone(project: Project, machines: Machines) -> None:
     machines.builders.clear()
     machines.boot(1)
     machines.set_hosts({DOMAIN: [1]})
@@ -256,13 +256,8 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     machines.run(1, "echo 'deb [trusted=yes] file:/mirror/wheels/13 ./' > /etc/apt/sources.list; apt-get update")
     machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get full-upgrade --yes -o Dpkg::Options::=--force-confold")
     machines.run(1, "systemctl restart litefs-site")
-    project.append(MODELS, "    stars = models.IntegerField(default=3)")
-    project.manage("makemigrations")
-    assert "starts with release" in project.deploy()
-    assert texts(machines, 1) == ["kept"]
-    assert "3.13" in machines.run(1, MANAGE.replace("manage.py", "--version"))
-    project.deploy("rollback", "--noinput", "--accept-data-loss")
-
+    wait_until(lambda: request(machines, 1, text="again")[0] == 200, "it serves without a deploy")
+    assert texts(machines, 1) == ["kept", "again"]
     project.deploy("--update-requirements")
     assert "Installing" not in project.deploy()
 

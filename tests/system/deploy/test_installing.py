@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import shutil
 
 import pytest
 
@@ -79,17 +78,3 @@ def test_versions_stay_until_an_update(project: Project, machines: Machines) -> 
     assert installed() == ["addon-1.dist-info", "addon_b-1.dist-info"]
     project.deploy("--update-requirements")
     assert installed() == ["addon-2.dist-info", "addon_b-1.dist-info"]
-
-
-def test_the_previous_release_is_installed_again(project: Project, machines: Machines) -> None:
-    machines.set_hosts({DOMAIN: [1]})
-    machines.preinstall()
-    machines.boot(1)
-    project.deploy(*FIRST)
-    shutil.rmtree(machines.wheels / "built")
-    project.next_release()
-    project.deploy()
-    machines.run(1, "rm -r $(readlink /srv/litefs-site/previous/venv)")
-    project.deploy("rollback")
-    assert page(machines, 1)["release"] == 1
-    machines.run(1, "grep 'setuptools (77' /srv/litefs-site/current/venv/lib/*/site-packages/pysyncobj-*/WHEEL")

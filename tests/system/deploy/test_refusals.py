@@ -35,8 +35,8 @@ def test_refusals(project: Project, machines: Machines) -> None:
     assert refusal().startswith("The host key of web1 (root@10.0.0.1) has changed.")
     known_hosts.write_text(keys)
 
-    project.write("pyproject.toml", '[project]\nrequires-python = ">=3.14"\n')
-    assert "has Python 3.13, but pyproject.toml requires 3.14" in refusal()
+    project.write("pyproject.toml", '[project]\nrequires-python = "<3.14"\n')
+    assert "needs 3.14 or later" in refusal()
     (project.path / "pyproject.toml").unlink()
 
     machines.run(1, "systemd-run --unit=other --socket-property=ListenStream=443 sleep inf")

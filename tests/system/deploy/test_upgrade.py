@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import LAST, unpack
+from tests.released import LAST, RELEASES, unpack
 from tests.support.machine import wait_until
 from tests.support.variants import runs_last_release
 from tests.system.deploy.machines import Machines, image_with_packages
@@ -49,13 +49,13 @@ def current(machines: Machines) -> str:
     return Path(machines.run(1, "readlink /srv/litefs-site/current").strip()).name
 
 
-def deploy_last_release(project: Project, *numbers: int, uploads: str = "directory") -> None:
+def deploy_last_release(project: Project, *numbers: int, uploads: str = "directory", release: str = LAST) -> None:
     """The project keeps that version until its `variables` are reset."""
     project.machines.set_hosts({DOMAIN: numbers})
     project.machines.preinstall()
     project.machines.boot(*numbers)
     project.append(URLS, UPLOAD_VIEW)
-    project.variables = {"PYTHONPATH": str(unpack(LAST, project.machines.directory / "released"))}
+    project.variables = {"PYTHONPATH": str(unpack(release, project.machines.directory / "released"))}
     first = (DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--backup=file:///shared")
     if uploads != "directory":
         printed = project.deploy(*first, "--dry-run", "--verbosity=2")
@@ -90,9 +90,9 @@ def rows_of_uploads(project: Project) -> int:
     return int(json.loads(output.splitlines()[-1]))
 
 
-@pytest.mark.parametrize("debian", [12])
 def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> None:
-    deploy_last_release(project, 1)
+    deploy_last_release(project, 1, release=RELEASES[-1])
+    assert as_site(machines, 1, "python --version").startswith("Python 3.13.")
     urls = {"first": upload(machines, "first")}
     moment = passed_second()
     urls["second"] = upload(machines, "second")
@@ -109,6 +109,7 @@ def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> 
         assert "its litefs_django is too old" in project.deploy("rollback", code=1)
     assert page(machines, 1)["release"] == 2
     assert machines.run(1, "caddy version").startswith("v2.11")
+    assert as_site(machines, 1, "python --version").startswith("Python 3.14.")
     assert count_certificates(machines) == 1
     assert download(project, "after") == before
     check_urls(machines, urls, 1)

@@ -25,7 +25,6 @@ os_family=debian
 architecture=x86_64
 systemd=yes
 fuse=yes
-python=3.99
 service=inactive
 """ + "".join(f"{name}=\n" for name in ("listeners", "domains", "hosts", "current", "generation", "server"))
 _SSH = """#!/bin/bash

@@ -27,7 +27,7 @@ as_site() { "$@"; }
 install() { local words=("${@/#litefs-site/$(id -g)}"); command install "${words[@]}"; }
 chgrp() { :; }; chown() { :; }; sync() { :; }
 node_name() { echo web1; }
-copy_linked_static() { :; }; install_time_zones() { :; }; install_venv() { :; }; has_python() { :; }
+copy_linked_static() { :; }; install_time_zones() { :; }; install_venv() { :; }
 """
 # Inserts $0 between the functions of machine.sh and the call.
 _READ_SCRIPT = r"""

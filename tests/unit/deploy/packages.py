@@ -7,7 +7,9 @@ from pathlib import Path
 from zipfile import ZipFile
 
 from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.python_build import PythonBuild
 
+PYTHON = PythonBuild(version="3.14.1", build="20260101", uv="0.14.0", uv_hashes=["sha256:0"])
 SERVERS = ("gunicorn", "uvicorn", "uvicorn_worker")
 
 
@@ -27,7 +29,7 @@ def wheel(
 def offline_variables(directory: Path) -> dict[str, str]:
     """Write the packages that the tests' sites need, and return the variables with which a deploy finds only those."""
     versions = {needed.name: min(each.version for each in needed.specifier) for needed in own_package.requirements()}
-    versions |= {name: metadata.version(name) for name in ("django", "gunicorn", "uvicorn", "uvicorn-worker")}
+    versions |= {name: metadata.version(name) for name in ("django", "gunicorn", "uv", "uvicorn", "uvicorn-worker")}
     versions["huey"] = "1"
     for name, version in versions.items():
         wheel(directory, name.replace("-", "_"), version)

@@ -47,7 +47,7 @@ def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: l
         (tmp_path / release).mkdir()
         return run_with_settings(tmp_path / release, "SECRET_KEY = 'new'" if release == "b" else earlier, words)
 
-    facts = Facts(stored=["a", "b"])
+    facts = Facts(releases=["a", "b"])
     assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
 
 
@@ -56,7 +56,7 @@ def test_a_copy_of_the_generated_key_is_not_lacking(monkeypatch: pytest.MonkeyPa
         return "export SECRET_KEY=generated\nexport TOKEN=new" if release == "b" else ""
 
     monkeypatch.setattr("litefs_django.deploy.rollout.old_secrets.read_keys", lambda machine, release: ["generated"])
-    found = OldSecrets.find(Mock(machines=[Mock(facts=Facts(stored=["a", "b"]), ask=ask)]), "b", "a")
+    found = OldSecrets.find(Mock(machines=[Mock(facts=Facts(releases=["a", "b"]), ask=ask)]), "b", "a")
     assert (found.returning, found.lacking) == ([], ["TOKEN"])
 
 
@@ -69,7 +69,7 @@ def test_settings_that_hang_and_a_lost_release_stop_no_rollback(
         return run_with_settings(tmp_path, "import signal; signal.pause()", words)
 
     monkeypatch.setattr("litefs_django.deploy.machines.deployed_secrets._SETTINGS_TIMEOUT", 0.01)
-    cluster = Mock(machines=[Mock(facts=Facts(stored=["a"]), ask=ask)])
+    cluster = Mock(machines=[Mock(facts=Facts(releases=["a"]), ask=ask)])
     assert OldSecrets.find(cluster, "b", "a").returning == ["TOKEN"]
 
 

@@ -16,6 +16,7 @@ from litefs_django.deploy.packing.resolving import Resolution
 from tests.support.machine import ROOT
 from tests.support.requirements import require_program
 from tests.unit.deploy.disk import write
+from tests.unit.deploy.packages import PYTHON
 
 DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"})
 # Together with the defaults, these take each branch of the templates.
@@ -62,7 +63,7 @@ def test_the_scripts_of_a_release(tmp_path: Path, options: dict[str, Any]) -> No
         media_root="",
         not_uploads=[],
     )
-    rendered = ReleaseBuilder(replace(site, **options), Resolution(project, [], (3, 13)), {}).rendered
+    rendered = ReleaseBuilder(replace(site, **options), Resolution(project, [], PYTHON), {}).rendered
     scripts = {name: text for name, text in rendered.items() if text.startswith("#!/bin/sh")}
     assert scripts.keys() == {"add-hosts", "build", "install", "run", "start"}
     release = write(tmp_path / "release", scripts)

@@ -231,7 +231,7 @@ def test_apt_runs_only_for_a_missing_package(machine: Machine, site: Path, wante
 def test_the_node_gives_its_status_only_for_its_own_settings(machine: Machine, site: Path) -> None:
     """A function stands in for curl. tests/cluster/raft/test_status_socket.py has the real answer."""
     root = site.parent
-    stubs = 'has_python() { :; }; curl() { cat "$RUN/answer"; }; run() { echo "$4"; }'
+    stubs = 'curl() { cat "$RUN/answer"; }; run() { echo "$4"; }'
     write(root, {"machine.sh": (root / "machine.sh").read_text() + stubs, "RUN/answer": "the node"})
     write(site / "releases", {"old/fingerprint": "a", "new/fingerprint": "a", "changed/fingerprint": "b"})
     (root / "RUN/started").symlink_to(site / "releases/old")
@@ -270,18 +270,17 @@ def test_the_release_checks_its_own_workers(machine: Machine, site: Path) -> Non
 
 
 def test_the_facts_after_a_change(machine: Machine, site: Path) -> None:
-    for id in ("new", "old", "broken", "half"):
-        write(site / "releases" / id, {"installed": "", "format": "9", "fingerprint": id, "venv/bin/python": ""})
-        (site / "releases" / id / "venv/bin/python").chmod(0o644 if id == "broken" else 0o755)
+    for id in ("new", "old", "next", "half"):
+        write(site / "releases" / id, {"installed": "", "format": "9", "fingerprint": id})
     (site / "releases/half/installed").unlink()
     (site / "releases/new/format").unlink()
     (site.parent / "RUN").mkdir()
     (site.parent / "RUN/started").symlink_to(site / "releases/old")
-    machine.change_and_read_facts("switch", "broken", "new", "2")
+    machine.change_and_read_facts("switch", "next", "new", "2")
     found = machine.facts
-    assert (found.stored, found.releases) == (["broken", "new", "old"], ["new", "old"])
-    assert (found.current, found.previous, found.generation) == ("broken", "new", 2)
-    assert (found.formats, found.started, found.fingerprint) == ({"broken": 9, "new": 0, "old": 9}, "old", "old")
+    assert found.releases == ["new", "next", "old"]
+    assert (found.current, found.previous, found.generation) == ("next", "new", 2)
+    assert (found.formats, found.started, found.fingerprint) == ({"next": 9, "new": 0, "old": 9}, "old", "old")
     with pytest.raises(DeployError):
         machine.change_and_read_facts("eval", "false; true")
 

@@ -323,7 +323,7 @@ class World:
             **{"os": "debian 13", "os_family": "debian", "systemd": "yes", "fuse": "yes", "architecture": "x86_64"},
             **{"NODE": name, "SECRET_KEY": "k", "LITEFS_SECRET": disk.secret, "next_secret": disk.next_secret},
             **{"domains": DOMAIN, "hosts": disk.hosts, "retired": disk.retired, "listeners": "", "data": "yes"},
-            **{"litefs": f"litefs-{binary.VERSION}/", "stored": releases, "releases": releases, "boot": disk.boot},
+            **{"litefs": f"litefs-{binary.VERSION}/", "releases": releases, "boot": disk.boot},
             **{"current": disk.current, "previous": disk.previous, "last_served": disk.unswitched},
             **{"generation": disk.generation, "intent": disk.intent, "started": disk.started},
             "formats": " ".join(f"{id}:{self.format(id)}" for id in sorted(disk.releases)),

@@ -15,23 +15,25 @@ import pytest
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.resolving import Resolution
 from tests.unit.deploy.disk import write
-from tests.unit.deploy.packages import wheel
+from tests.unit.deploy.packages import PYTHON, wheel
 
 pytestmark = pytest.mark.slow
 
 
-def install(release: Path, *lines: str, python: tuple[int, ...] = (3, 11)) -> str:
+def install(release: Path, *lines: str) -> str:
     """Return the errors, or the installed packages."""
     site, target = release / "site", release / "venv"
-    found = Resolution(site, list(lines), python)
+    found = Resolution(site, list(lines), PYTHON)
     own = wheel(release, "own", 1, "absent")
     # Installing pip into the environment would take most of the time.
     pip = distribution("pip").locate_file("pip/__pip-runner__.py")
     venv.create(target, symlinks=True)
     write(target, {"bin/pip": f'#!/bin/sh\nexec {target}/bin/python {pip} "$@"'})
     (target / "bin/pip").chmod(0o755)
-    write(site, {"litefs_deploy/install": '{% extends "install" %}{% block python %}true{% endblock %}'})
-    script = render(site, "install", {"requirements": found, "wheel": own.name})
+    site.mkdir(exist_ok=True)
+    (release / PYTHON.name).mkdir()
+    (release / PYTHON.name / "python").symlink_to("/bin/true")
+    script = render(site, "install", {"python": PYTHON, "wheel": own.name, "layout": {"PYTHONS": release}})
     write(release, {"install": script, "requirements.txt": "\n".join(found.lines)})
     environment = {"PATH": os.defpath, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(release)}
     ended = subprocess.run(["sh", release / "install", target], env=environment, capture_output=True, text=True)
@@ -53,10 +55,6 @@ def test_another_file_than_the_resolved_one(tmp_path: Path) -> None:
     line = hashed("a==1", wheel(tmp_path, "a", 1))
     wheel(tmp_path, "a", 1, "changed")
     assert "DO NOT MATCH THE HASHES" in install(tmp_path, line)
-
-
-def test_an_older_python_than_the_resolved_one(tmp_path: Path) -> None:
-    assert "chosen for Python 3.99 or later" in install(tmp_path, python=(3, 99))
 
 
 @pytest.mark.exhaustive

@@ -13,6 +13,7 @@ from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder, digest
 from litefs_django.deploy.packing.resolving import Resolution
+from tests.unit.deploy.packages import PYTHON
 
 DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"}, schedule={"clearsessions": "daily"})
 IDS = ("id", "venv", "fingerprint")
@@ -36,7 +37,7 @@ def pack(project: Path, secret: str = "secret", line: str = "a==1", pylock: str 
         not_uploads=[],
     )
     builder = ReleaseBuilder(
-        replace(site, **changes), Resolution(project, [line], (3, 13), pylock), {"manage.py": project / "manage.py"}
+        replace(site, **changes), Resolution(project, [line], PYTHON, pylock), {"manage.py": project / "manage.py"}
     )
     return builder.write(project / "release.tar.gz", secret, [])
 

@@ -22,24 +22,21 @@ from packaging.version import Version
 from litefs_django.deploy.commands.choosing_versions import _read_deployed
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.pip_format import hashes_in, package_name, parse
+from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.packing.resolving import (
     SERVER_LIMITS,
     Resolution,
     Resolver,
-    Target,
-    Unresolved,
     as_pylock,
-    without_passwords,
 )
+from litefs_django.deploy.packing.uv_runner import Unresolved, Uv, without_passwords
 from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 from tests.unit.deploy.disk import write
-from tests.unit.deploy.packages import SERVERS, offline_variables, wheel
+from tests.unit.deploy.packages import PYTHON, SERVERS, offline_variables, wheel
 from tests.unit.deploy.packing.test_requirements import PROJECT
 
-DEBIAN_12 = Target.parse("3.11.2", "x86_64")
-DEBIAN_13 = Target.parse("3.13.5", "x86_64")
 PASSWORD = "hunter=2"
 
 
@@ -47,8 +44,8 @@ class Site:
     def __init__(self, directory: Path) -> None:
         self.path, self.index = directory / "site", directory / "index"
         self.environment: dict[str, str] = {}
-        self.targets = [DEBIAN_13]
-        self.result = Resolution(self.path, [])
+        self.python, self.architectures = PYTHON, ["x86_64"]
+        self.result = Resolution(self.path, [], PYTHON)
 
     def resolve(self, files: str | dict[str, str], *, updates: bool = False, is_asgi: bool = False) -> dict[str, str]:
         """Return the lines by the names of their packages. The last result counts as deployed."""
@@ -56,7 +53,7 @@ class Site:
         copy = self.path.with_name("temporary") / "site"
         shutil.rmtree(copy.parent, ignore_errors=True)
         shutil.copytree(self.path, copy)
-        resolver = Resolver(find_requirements(self.path), copy, self.targets, self.environment)
+        resolver = Resolver(Uv(find_requirements(self.path), copy, self.environment), self.python, self.architectures)
         self.result = resolver.resolve([], is_asgi=is_asgi, deployed="" if updates else self.result.pylock)
         return {package_name(line) or line: line.partition(" --hash")[0] for line in self.result.lines}
 
@@ -133,7 +130,7 @@ def test_a_release_without_a_pylock_keeps_its_installed_versions(site: Site) -> 
     wheel(site.index, "pytest", 99)
     machine = Mock()
     machine.call = lambda *words, **options: subprocess.check_output([sys.executable, *words[3:]])
-    site.result = Resolution(site.path, [], pylock=_read_deployed(machine, Mock(has_pylock=False)))
+    site.result = Resolution(site.path, [], PYTHON, pylock=_read_deployed(machine, Mock(has_pylock=False)))
     assert site.resolve("pytest")["pytest"] == f"pytest=={metadata.version('pytest')}"
     deployed = as_pylock([{"metadata": {"name": name, "version": "1"}} for name in ("PyTest", "unused")])
     assert site.result.replaced_among(deployed) == ["PyTest==1"]
@@ -143,23 +140,19 @@ def test_a_release_without_a_pylock_keeps_its_installed_versions(site: Site) -> 
         _read_deployed(machine, Mock(has_pylock=False))
 
 
-def test_mixed_systems_get_the_same_versions(site: Site) -> None:
-    tags = [f"cp{python}-cp{python}-manylinux2014_{cpu}" for python in (311, 313, 314) for cpu in ("x86_64", "aarch64")]
-    files = [wheel(site.index, "a", 1, "backport; python_version < '3.12'", tag=tag) for tag in tags]
-    wheel(site.index, "a", 2, more="Requires-Python: >=3.12\n")
-    wheel(site.index, "backport", 1)
-    site.targets = [DEBIAN_12, Target.parse("3.13.5+", "aarch64")]
-    found = site.resolve("a")
-    assert [line.split()[0] for line in site.result.lines if line.startswith("a==")] == ["a==1"]
-    assert "python_full_version < '3.12'" in found["backport"]
-    assert (site.hashes("a"), site.result.python) == (set(map(digest, files)), (3, 11))
+def test_mixed_processors_get_the_same_versions(site: Site) -> None:
+    tags = [f"cp314-cp314-manylinux2014_{cpu}" for cpu in ("x86_64", "aarch64")]
+    files = [wheel(site.index, "a", 1, tag=tag) for tag in tags]
+    site.architectures = ["x86_64", "aarch64"]
+    assert site.resolve("a")["a"] == "a==1"
+    assert site.hashes("a") == set(map(digest, files))
 
 
 def test_a_version_without_a_file_for_the_machines(site: Site) -> None:
     wheel(site.index, "a", 1)
-    wheel(site.index, "a", 2, tag="cp313-cp313-manylinux2014_aarch64")
+    wheel(site.index, "a", 2, tag="cp314-cp314-manylinux2014_aarch64")
     site.resolve("a")
-    machine = {"sys_platform": "linux", "platform_machine": "x86_64", "python_full_version": "3.13.5"}
+    machine = {"sys_platform": "linux", "platform_machine": "x86_64", "python_full_version": "3.14.1"}
     pins = [wanted for wanted in map(parse, site.result.lines) if wanted and wanted.name == "a"]
     assert [str(pin.specifier) for pin in pins if not pin.marker or pin.marker.evaluate(machine)] == ["==1"]
 
@@ -173,26 +166,37 @@ def test_other_kinds_of_python_need_no_files(site: Site) -> None:
             1,
             f"b; {marker}",
             f"b>=1; {marker.replace('!=', '==').replace('<', '>=')}",
-            tag="cp313-cp313-manylinux2014_x86_64",
+            tag="cp314-cp314-manylinux2014_x86_64",
         )
-        wheel(site.index, "b", 1, tag="cp313-cp313-manylinux2014_x86_64")
+        wheel(site.index, "b", 1, tag="cp314-cp314-manylinux2014_x86_64")
         found = site.resolve("a", updates=True)
         assert (found["a"], found["b"]) == ("a==1", "b==1")
 
 
-def test_a_later_python_gets_its_own_dependencies(site: Site) -> None:
+def test_another_python_gets_its_own_dependencies_and_keeps_the_versions(site: Site) -> None:
     wheel(site.index, "a", 1, "removed; python_version >= '3.15'")
     wheel(site.index, "removed", 1)
+    assert "removed" not in site.resolve("a")
+    wheel(site.index, "a", 2)
+    site.python = PythonBuild(version="3.15.1")
     found = site.resolve("a")
-    assert found["a"] == "a==1"
-    assert "python_full_version >= '3.15'" in found["removed"]
+    assert (found["a"], found["removed"]) == ("a==1", "removed==1")
 
 
 def test_a_package_for_a_later_python(site: Site) -> None:
-    wheel(site.index, "a", 1, more="Requires-Python: >=3.12\n")
-    site.targets = [DEBIAN_12, DEBIAN_13]
-    with pytest.raises(DeployError, match=r"(?s)the machines' Python 3\.11\.2.*Python ?>=3\.12"):
+    wheel(site.index, "a", 1, more="Requires-Python: >=3.15\n")
+    with pytest.raises(DeployError, match=r"(?s)the machines' Python 3\.14\.1.*Python ?>=3\.15"):
         site.resolve("a")
+
+
+def test_a_compiler_only_for_the_python_without_a_wheel(site: Site) -> None:
+    wheel(site.index, "lz4", 99, tag="cp314-cp314-manylinux2014_x86_64")
+    (site.index / "lz4-99.tar.gz").touch()
+    site.resolve("")
+    assert site.result.packages == []
+    site.python = PythonBuild(version="3.15.1")
+    assert site.resolve("")["lz4"] == "lz4==99"
+    assert site.result.packages == ["gcc", "libc6-dev"]
 
 
 @pytest.mark.parametrize("text", ["gunicorn==20.1", "-c limits.txt"])
@@ -268,7 +272,7 @@ def test_debian_packages(site: Site) -> None:
     site.resolve("psycopg\nuwsgi; sys_platform == 'darwin'")
     assert site.result.packages == []
     site.resolve("psycopg[c]")
-    assert site.result.packages == ["gcc", "libc6-dev", "libpq-dev", "python3-dev"]
+    assert site.result.packages == ["gcc", "libc6-dev", "libpq-dev"]
 
 
 def test_a_library_that_a_wheel_loads(site: Site) -> None:
@@ -299,8 +303,8 @@ def test_a_lock_that_lacks_the_packages_of_an_extra(site: Site, lock: str) -> No
 
 
 def test_a_pylock_for_another_platform(site: Site) -> None:
-    own = wheel(site.index, "a", 1, tag="cp313-cp313-macosx_11_0_arm64")
-    needed = wheel(site.index, "a", 1, tag="cp313-cp313-manylinux2014_x86_64")
+    own = wheel(site.index, "a", 1, tag="cp314-cp314-macosx_11_0_arm64")
+    needed = wheel(site.index, "a", 1, tag="cp314-cp314-manylinux2014_x86_64")
     wheel(site.index, "a", 2)
     lock = 'lock-version = "1.0"\n[[packages]]\nname = "a"\nversion = "1"\n'
     lock += f'wheels = [{{url = "https://example.com/{own.name}", hashes.sha256 = "{digest(own)[7:]}"}}]'
@@ -371,7 +375,7 @@ def test_a_private_repository(site: Site, host: str) -> None:
     vcs = {"vcs": "git", "commit_id": first, "requested_revision": "main"}
     origin = {"url": f"http://{host}/theme/.git", "vcs_info": vcs}
     installed = {"metadata": {"name": "theme", "version": "1"}, "direct_url": origin}
-    site.result = Resolution(site.path, [], pylock=as_pylock([installed]))
+    site.result = Resolution(site.path, [], PYTHON, pylock=as_pylock([installed]))
     assert site.resolve(f"theme @ {url}@main")["theme"] == f"theme @ {url}@{first}"
     assert site.resolve(f"theme @ {url}@main", updates=True)["theme"] == f"theme @ {url}@{second}"
     with pytest.raises(DeployError, match="uv cannot resolve") as raised:
@@ -386,4 +390,4 @@ def test_only_a_dry_run_goes_on_without_an_index(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST, "--dry-run", VERBOSE, **online)
     assert "A deploy would stop here" in result.stdout
     assert "hunter2" not in result.stdout
-    assert "uv cannot resolve the dependencies of requirements.txt" in checkout.deploy(*FIRST, **online).refusal
+    assert "uv cannot get the newest uv" in checkout.deploy(*FIRST, **online).refusal

@@ -55,7 +55,7 @@ def test_the_keys_of_a_release(tmp_path: Path, fallbacks: list[str]) -> None:
 
 
 def test_a_stopped_litefs_run_is_not_too_old() -> None:
-    facts = Facts.parse("formats=a: b:14\ncurrent=b\nstarted=a\nservice=active")
+    facts = Facts.parse("formats=a: b:99\ncurrent=b\nstarted=a\nservice=active")
     assert facts.is_too_old
     assert not replace(facts, service="inactive").is_too_old
     assert replace(facts, service="inactive", current="a").is_too_old
