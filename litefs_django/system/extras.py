@@ -6,7 +6,9 @@ A message names these packages, never our own: pip would look that name up in an
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from importlib.util import find_spec
+from pathlib import Path
 
 # By module, as in setup.cfg. The installed metadata may be missing, or belong to another version.
 REQUIREMENTS = {
@@ -21,6 +23,7 @@ REQUIREMENTS = {
     "uvicorn_worker": "uvicorn-worker>=0.2",
     "websockets": "websockets>=13",
 }
+_LOCKS = {"uv.lock": "uv add", "poetry.lock": "poetry add", "pdm.lock": "pdm add", "Pipfile.lock": "pipenv install"}
 _EXTRAS = {"backup": ("fastcrc", "obstore"), "alerts": ("apprise",)}
 
 
@@ -30,5 +33,22 @@ def missing_packages(extra: str) -> list[str]:
 
 
 def pip_command(modules: Iterable[str]) -> str:
-    """Return the command that installs these modules. Double quotes also work on Windows."""
-    return "pip install " + " ".join(f'"{REQUIREMENTS[name]}"' for name in modules)
+    """Return the command that installs these modules."""
+    return command_for(REQUIREMENTS[name] for name in modules)
+
+
+def command_for(requirements: Iterable[str]) -> str:
+    """Return the command of the project's own tool. Double quotes also work on Windows."""
+    return " ".join([_installer(), *(f'"{requirement}"' for requirement in requirements)])
+
+
+def _installer() -> str:
+    """Go by the lock file in the working directory, or above it in the same repository."""
+    with suppress(OSError):
+        for directory in (Path.cwd(), *Path.cwd().parents):
+            for name, command in _LOCKS.items():
+                if (directory / name).exists():
+                    return command
+            if (directory / ".git").exists():
+                break
+    return "pip install" if find_spec("pip") else "uv pip install"  # uv's environments have no pip

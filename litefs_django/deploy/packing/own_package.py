@@ -30,7 +30,7 @@ def _installed() -> metadata.Distribution:
     try:
         return metadata.distribution("litefs-django")
     except metadata.PackageNotFoundError:
-        raise DeployError("litefs_django is on the path, but not installed. Install it with pip.") from None
+        raise DeployError("litefs_django is on the path, but not installed. Install it with uv or pip.") from None
 
 
 def requirements() -> list[Requirement]:

@@ -19,7 +19,8 @@ from tests.system.deploy.saved_site import URLS
 
 VERSIONS_VIEW = """
 import django, platform
-urlpatterns.append(path("versions/", lambda _: JsonResponse([platform.python_version(), django.__version__], safe=False)))
+versions = [platform.python_version(), django.__version__]
+urlpatterns.append(path("versions/", lambda _: JsonResponse(versions, safe=False)))
 """
 
 
