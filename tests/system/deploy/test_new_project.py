@@ -53,6 +53,7 @@ def test_a_new_uv_project_and_a_change_of_python(machines: Machines, debian: int
     start_services(machines, cached_wheels("django", "gunicorn", debian=debian, python="3.15"))
     machines.set_hosts({DOMAIN: numbers})
     machines.preinstall()
+    machines.builders = set(numbers)  # the lock file has only the hash of the source of PySyncObj
     machines.boot(*numbers)
     project = new_project(machines)
     django = project.manage("version").strip()
