@@ -14,10 +14,18 @@ from django.conf import settings
 
 
 def is_in_project(path: Path, root: Path) -> bool:
-    """Return True for a path in `root`, but not in a Python installation there."""
+    """Return True for a path in `root`, unless it belongs to a Python installation or a virtual environment there."""
     path = Path(os.path.abspath(path))
-    prefixes = {Path(sys.prefix), Path(sys.base_prefix)} - {root, *root.parents}
-    return path.is_relative_to(root) and "site-packages" not in path.parts and prefixes.isdisjoint(path.parents)
+    if not path.is_relative_to(root):
+        return False
+    prefixes = {Path(sys.prefix), Path(sys.base_prefix)}
+    below_root = [step for step in (path, *path.parents) if root in step.parents]
+    return not any(step.name == "site-packages" or step in prefixes or is_environment(step) for step in below_root)
+
+
+def is_environment(path: Path) -> bool:
+    """Return True for the directory of a virtual environment, or of one of conda."""
+    return os.path.exists(path / "pyvenv.cfg") or os.path.exists(path / "conda-meta")
 
 
 def import_paths(project: Path, root: Path) -> list[str]:

@@ -17,6 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from litefs_django.deploy.packing.git import list_ignored_and_tracked
+from litefs_django.deploy.packing.import_paths import is_environment, is_in_project
 from litefs_django.system.paths import exists
 
 _OF_TOOLS = (".git", ".hg", ".DS_Store", "__pycache__", "*.pyc", ".*_cache")
@@ -57,9 +58,14 @@ class ProjectFiles:
         return not self._ignored.isdisjoint([path, *path.parents])
 
     def left_out(self, path: Path) -> Iterator[Path]:
-        """Yield the files at or below a path that are not shipped, except those of tools, and the site's data."""
-        if not path.is_relative_to(self._root):
-            return
+        """Yield the files at or below a path that are not shipped, except those of tools, and the site's data.
+
+        The machines install the packages themselves, so their files do not count either.
+        """
+        if is_in_project(path, self._root):
+            yield from self._left_out(path)
+
+    def _left_out(self, path: Path) -> Iterator[Path]:
         if path in self.paths or path in self._kept or self._is_never_shipped(path):
             return
         if os.path.isfile(path):
@@ -67,7 +73,7 @@ class ProjectFiles:
         elif os.path.isdir(path) and path.resolve() != self._uploads and not _links_to_parent(path):
             for child in sorted(path.glob("[!.]*")):
                 if child.name != "node_modules":
-                    yield from self.left_out(child)
+                    yield from self._left_out(child)
 
     def _walk(self, directory: Path, above: tuple[Path, ...], inherited: _Choice) -> Iterator[Path]:
         """Yield the files to ship. `above` has the real paths that lead here, so that a loop of links ends."""
@@ -101,8 +107,7 @@ class ProjectFiles:
                     self._ignored |= ignored
 
     def _is_never_shipped(self, path: Path) -> bool:
-        is_environment = os.path.exists(path / "pyvenv.cfg") or os.path.exists(path / "conda-meta")
-        return is_environment or Path(os.path.realpath(path)) in self._private or _is_named(path, _OF_TOOLS)
+        return is_environment(path) or Path(os.path.realpath(path)) in self._private or _is_named(path, _OF_TOOLS)
 
     def _is_kept_data(self, path: Path) -> bool:
         return path not in self.tracked and path not in self._included and not self._kept.isdisjoint(path.parents)

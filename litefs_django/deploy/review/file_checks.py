@@ -15,6 +15,7 @@ from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.fix import adding
 from litefs_django.deploy.errors import DeployError, SettingsMistake
+from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
@@ -38,10 +39,10 @@ def check_directories(project: Project) -> None:
         path = project.path(name)
         modules = (file for file in project.files.shipped.values() if file.suffix == ".py")
         has_code = project.directory.is_relative_to(path) or any(path in module.parents for module in modules)
-        if project.root not in path.parents or has_code or os.path.isfile(path):
+        if not _is_own_directory(project, path) or has_code or os.path.isfile(path):
             raise DeployError(
                 f'LITEFS_DEPLOY["{key}"]: {name!r} is not valid. Name a directory in {project.root} that '
-                "contains no code."
+                "contains no code, and is in no virtual environment."
             )
         if key == "DIRECTORIES" and project.shares(path):
             raise DeployError(
@@ -49,11 +50,16 @@ def check_directories(project: Project) -> None:
                 "entry: the deploy then shares the files that the machines have there."
             )
     media = project.shared.get(node_settings.MEDIA)
-    if media is not None and (project.root not in media.parents or not has_only_data(media, project.directory)):
+    if media is not None and not (_is_own_directory(project, media) and has_only_data(media, project.directory)):
         raise SettingsMistake(
             f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
             f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
         )
+
+
+def _is_own_directory(project: Project, path: Path) -> bool:
+    """Return True if a release can have this directory. It has none of a virtual environment."""
+    return path != project.root and is_in_project(path, project.root)
 
 
 @release_checks.register

@@ -54,3 +54,21 @@ def test_links_into_a_nested_repository(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(Path, "iterdir", lambda path: sorted(iterdir(path), reverse=is_reversed))
     shipped = ProjectFiles(tmp_path).shipped
     assert list(shipped) == ["config/public", "vendor/shared/.gitignore", "vendor/shared/config/public"]
+
+
+@pytest.mark.parametrize(
+    ("marker", "installed"),
+    [
+        (".venv/pyvenv.cfg", ".venv/lib/python3.14/site-packages/shop/static"),
+        ("env/pyvenv.cfg", "env/src/shop/static"),  # pip's editable install from git
+        (".pixi/envs/default/conda-meta/history", ".pixi/envs/default/share/shop"),
+        ("README", ".local/lib/python3.14/site-packages/shop/static"),
+    ],
+)
+def test_files_of_installed_packages_are_not_missing(tmp_path: Path, marker: str, installed: str) -> None:
+    root = tmp_path / "site-packages/project"  # only the directories below the root count
+    write(root, {marker: "", f"{installed}/a.css": "", "dist/b.css": "", ".gitignore": "*.css"})
+    files = ProjectFiles(root)
+    assert list(files.left_out(root / installed)) == []
+    assert list(files.left_out(root / installed / "a.css")) == []
+    assert list(files.left_out(root / "dist")) == [root / "dist/b.css"]
