@@ -1,7 +1,7 @@
 """Gives an isolated run its own versions of the outside files that ordinary sites write.
 
-These are logs, SQLite files, and what the site writes while it starts. The guard checks each call afterwards, so a call
-that this module misses is refused.
+These are logs, SQLite files, and what the site writes while it starts or runs system checks. The guard checks each call
+afterwards, so a call that this module misses is refused.
 """
 
 from __future__ import annotations
@@ -232,8 +232,11 @@ class StandIns:
 
 
 def _gets_stand_ins() -> bool:
-    """Return True for logging, and for the site's start. A migration or a view must not depend on a stand-in."""
-    return callers.is_logging() or (callers.is_starting() and not callers.running_migration())
+    """Return True for logging, the site's start and system checks. A migration or a view must get no stand-in."""
+    if callers.is_logging():
+        return True
+    is_preparing = callers.is_starting() or callers.is_called_by("django.core.checks.registry")
+    return is_preparing and not callers.running_migration()
 
 
 class _Replacement(staticmethod):  # type: ignore[type-arg]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from django.apps import AppConfig
 
@@ -15,6 +17,23 @@ from litefs_django.deploy.isolation.rules import Isolation
 _isolation = Isolation.inherited()
 globals().update(guard.load_settings(_isolation, layout.OFFLINE_SETTINGS))
 os.environ[layout.REHEARSAL] = "1"  # only now, so that the settings are those of the machines
+
+
+def _pretend_directory(name: str | Path) -> None:
+    """Give a directory of the machines a stand-in. They run the system checks again, and so find it if it is missing.
+
+    A directory in or beside the release gets none, because the copy shows whether the machines will have it.
+    """
+    path = Path(os.path.realpath(name))
+    if not _isolation.may_write(str(path)) or path.is_relative_to(Path.home().resolve()):
+        with suppress(OSError):  # the check reports a path that cannot be a directory
+            os.makedirs(name, exist_ok=True)
+
+
+# Django requires these directories, and does not create them. This process still starts, so it changes nothing real.
+for _setting in ("FILE_UPLOAD_TEMP_DIR", "SESSION_FILE_PATH"):
+    if globals().get(_setting):
+        _pretend_directory(globals()[_setting])
 
 _create = AppConfig.create
 
