@@ -40,5 +40,5 @@ def get_secrets(deployment: Deployment, /, **options: object) -> None:
     if not variables:
         console.note(f"Release {release} has no variables, so {path.name} was not written.")
         return
-    create_environment_file(path, variables)
+    create_environment_file(path, variables, deployment.project, console.note)
     console.note(f"Wrote {path} with the variables of release {release}: {', '.join(variables)}")

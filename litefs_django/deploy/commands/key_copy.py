@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
-import shutil
 import stat
 from pathlib import Path
 
 from litefs_django.deploy.commands.clearance import CheckedRelease
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.environment_file import check_not_committed, readable_variables
-from litefs_django.deploy.packing.git import is_ignored
+from litefs_django.deploy.packing.environment_file import append_lines, keep_out_of_git, readable_variables
 from litefs_django.system.paths import exists
 
 _COMMENT = "# litefs_deploy has generated this key for {}. Sessions, signed links and encrypted data need it."
@@ -50,36 +47,13 @@ def save_copy(deployment: Deployment, key: str) -> bool:
     console = deployment.console
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if _may_be_committed(path, deployment.project):
-            pattern = re.sub(r"([\\*?\[ ])", r"\\\1", path.name)
-            _append(path.parent / ".gitignore", f"/{pattern}", mode=0o666)
-            console.note(f"Added {path.name} to {path.parent / '.gitignore'}.")
-        check_not_committed(path)
+        keep_out_of_git(path, deployment.project, console.note)
         if exists(path) and path.stat().st_mode & stat.S_IRWXO:
             path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
-        _append(path, f"{_COMMENT.format(deployment.file.name)}\nSECRET_KEY={key}", mode=0o600)
+        append_lines(path, f"{_COMMENT.format(deployment.file.name)}\nSECRET_KEY={key}", mode=0o600)
     except (OSError, DeployError) as error:
         command = console.command("secret-key")
         console.note(f"Warning: only the machines have the site's SECRET_KEY. Keep the output of `{command}`. {error}")
         return False
     console.note(f"Wrote {path}. Keep a copy of that file, because no backup has the key.")
     return True
-
-
-def _may_be_committed(path: Path, project: Path) -> bool:
-    """Return True if git does not ignore the file, or if it is in a project that may get a repository later."""
-    if shutil.which("git") is None:  # with a .gitignore, the next deploy would need git
-        return False
-    ignored = is_ignored(path)
-    return path.is_relative_to(project.resolve()) if ignored is None else not ignored
-
-
-def _append(path: Path, text: str, *, mode: int) -> None:
-    """Add lines to a file with one write, and sync it. `mode` is for a new file."""
-    with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-        file.seek(0)
-        old = file.read()
-        start = "\n" if old and not old.endswith(b"\n") else ""
-        file.write(f"{start}{text}\n".encode())
-        file.flush()
-        os.fsync(file.fileno())

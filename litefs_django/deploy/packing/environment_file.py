@@ -11,12 +11,14 @@ import io
 import os
 import re
 import shlex
-from collections.abc import Mapping
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.git import is_ignored
+from litefs_django.deploy.packing.git import is_ignored, is_tracked
 from litefs_django.deploy.records.files import VARIABLE_PREFIX
 from litefs_django.system.paths import exists
 
@@ -107,22 +109,58 @@ def _find_mistake(entry: Binding, variables: Mapping[str, str], deployed: Mappin
 
 
 def check_not_committed(path: Path) -> None:
-    """Raise DeployError if the file is in a git repository that does not ignore it."""
-    if is_ignored(path) is False:
+    """Raise DeployError if git tracks the file."""
+    if is_tracked(path):
         raise DeployError(
-            f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
-            f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
+            f'{path} contains secrets, but git tracks it. Run "git rm --cached {shlex.quote(str(path))}". If it is in '
+            "a commit, also change the secrets."
         )
 
 
-def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
-    """Write a new file that only this user can read. Raise DeployError, or OSError if it exists."""
+def keep_out_of_git(path: Path, project: Path, note: Callable[[str], None]) -> None:
+    """Add the file to the .gitignore beside it, unless git ignores it. Raise DeployError if git could commit it."""
+    ignored = is_ignored(path)
+    if ignored or shutil.which("git") is None:  # with a .gitignore, the next deploy would need git
+        return
+    check_not_committed(path)
+    # A project without a repository may get one later.
+    if ignored is None and not path.parent.resolve().is_relative_to(project.resolve()):
+        return
+    gitignore = path.parent / ".gitignore"
+    pattern = "/" + re.sub(r"([\\*?\[ ])", r"\\\1", path.name)
+    with suppress(OSError):  # git has the last word, below
+        if ignored is False or not _has_line(gitignore, pattern):
+            append_lines(gitignore, pattern, mode=0o666)
+            note(f"Added {path.name} to {gitignore}.")
+    if is_ignored(path) is False:
+        raise DeployError(f"{path} contains secrets, but git does not ignore it. Add {pattern} to {gitignore}.")
+
+
+def _has_line(path: Path, line: str) -> bool:
+    return exists(path) and line.encode() in path.read_bytes().splitlines()
+
+
+def append_lines(path: Path, text: str, *, mode: int) -> None:
+    """Add lines to a file with one write, and sync it. `mode` is for a new file."""
+    with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        file.seek(0)
+        old = file.read()
+        start = "\n" if old and not old.endswith(b"\n") else ""
+        file.write(f"{start}{text}\n".encode())
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def create_environment_file(
+    path: Path, variables: Mapping[str, str], project: Path, note: Callable[[str], None]
+) -> None:
+    """Write a new file that git ignores, and only this user can read. Raise DeployError, or OSError if it exists."""
     text = "".join(as_line(name, value) for name, value in variables.items())
     # Older versions misread a quoted value that ends with a backslash.
     if {entry.key: entry.value for entry in _parse(text)} != variables:
         raise DeployError("The installed python-dotenv would misread a value. Upgrade it. Nothing was written.")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    check_not_committed(path)
+    keep_out_of_git(path, project, note)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with open(descriptor, "w", encoding="utf-8") as file:

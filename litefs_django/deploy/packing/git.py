@@ -74,6 +74,14 @@ def is_ignored(path: Path) -> bool | None:
     return True
 
 
+def is_tracked(path: Path) -> bool:
+    """Return True if a file is committed or staged. No .gitignore applies to it then."""
+    try:
+        return bool(_git(path.parent, "--literal-pathspecs", "ls-files", "-z", "--", path.name))
+    except (OSError, subprocess.CalledProcessError):  # no git, or no repository
+        return False
+
+
 def _paths(directory: Path, *arguments: str) -> set[Path]:
     return {directory / name for name in _git(directory, *arguments)}
 

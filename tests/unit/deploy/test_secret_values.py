@@ -82,13 +82,12 @@ def test_each_value_returns_exactly(tmp_path: Path) -> None:
         variables |= environment_file.readable_variables(tmp_path / "lost")
     assert len(variables) > 300
     deployed = environment_file.from_shell(environment_file.as_shell(variables))
-    environment_file.create_environment_file(tmp_path / "new/env", deployed)
+    environment_file.create_environment_file(tmp_path / "new/env", deployed, tmp_path, print)
     environment_file.check_environment_file(tmp_path / "new/env", deployed)
     assert environment_file.readable_variables(tmp_path / "new/env") == variables
 
 
-def test_no_file_is_written_that_git_would_commit(tmp_path: Path) -> None:
+def test_git_ignores_a_new_file(tmp_path: Path) -> None:
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    with pytest.raises(DeployError, match="git does not ignore"):
-        environment_file.create_environment_file(tmp_path / "env", {"A": "b"})
-    assert not (tmp_path / "env").exists()
+    environment_file.create_environment_file(tmp_path / "env", {"A": "b"}, tmp_path, print)
+    subprocess.run(["git", "check-ignore", "env"], cwd=tmp_path, check=True)

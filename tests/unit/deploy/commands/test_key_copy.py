@@ -113,3 +113,13 @@ def test_the_first_deploy_copies_the_key(checkout: Checkout) -> None:
     key = readable_variables(path)["SECRET_KEY"]
     assert len(key) == 64
     assert key not in result.stdout + result.stderr
+
+
+@pytest.mark.slow
+def test_a_deploy_lets_git_ignore_the_owners_file(checkout: Checkout) -> None:
+    (checkout.path / ".gitignore").unlink()
+    checkout.add({".env.production": "SECRET_KEY=own"})
+    assert not checkout.deploy(*FIRST, "--dry-run").refusal
+    assert not (checkout.path / ".gitignore").exists()
+    assert checkout.deploy(*FIRST).has_begun
+    git(checkout.path, "check-ignore", ".env.production")

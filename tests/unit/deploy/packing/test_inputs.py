@@ -19,6 +19,7 @@ from litefs_django.deploy.packing.environment_file import (
     check_environment_file,
     check_not_committed,
     from_shell,
+    keep_out_of_git,
     readable_variables,
 )
 from tests.unit.deploy.disk import write
@@ -122,17 +123,27 @@ def test_values_stay_text(values: list[str]) -> None:
     assert from_shell(as_shell(variables)) == variables
 
 
-def test_environment_file_must_be_ignored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_repository", [True, False])
+def test_an_environment_file_gets_ignored_once(tmp_path: Path, has_repository: bool) -> None:
     write(tmp_path, {"secrets": "A=1"})
+    if has_repository:
+        subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
     check_not_committed(tmp_path / "secrets")
+    notes: list[str] = []
+    for _ in range(2):
+        keep_out_of_git(tmp_path / "secrets", tmp_path, notes.append)
+    assert (tmp_path / ".gitignore").read_text() == "/secrets\n"
+    assert notes == [f"Added secrets to {tmp_path}/.gitignore."]
+
+
+def test_an_environment_file_that_git_could_commit(tmp_path: Path) -> None:
+    write(tmp_path, {"secrets": "A=1", ".gitignore/file": ""})  # so that no line can be added, even by root
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    with pytest.raises(DeployError, match="git does not ignore it"):
-        check_not_committed(tmp_path / "secrets")
-    write(tmp_path, {".gitignore": "secrets"})
-    check_not_committed(tmp_path / "secrets")
-    subprocess.run(["git", "add", "--force", "secrets"], cwd=tmp_path, check=True)
+    with pytest.raises(DeployError, match=r"git does not ignore it\. Add /secrets to"):
+        keep_out_of_git(tmp_path / "secrets", tmp_path, print)
+    subprocess.run(["git", "add", "secrets"], cwd=tmp_path, check=True)
     with pytest.raises(DeployError, match="git rm --cached"):
-        check_not_committed(tmp_path / "secrets")
+        keep_out_of_git(tmp_path / "secrets", tmp_path, print)
 
 
 def test_the_module_of_django_dotenv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
