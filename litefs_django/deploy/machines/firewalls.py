@@ -2,53 +2,47 @@
 
 from __future__ import annotations
 
-import errno
 import re
-import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.machines.public_side import public_address
+from litefs_django.deploy.machines.public_ports import HTTP_PORT, PUBLIC_PORTS, ClosedPort, find_closed_ports
 
-_HTTP_PORT = 80
-_PUBLIC_PORTS = (_HTTP_PORT, layout.PUBLIC_PORT)
-_SSH_PORT = 22
-_TIMEOUT = 2.0  # seconds
-_DROP_TIMEOUT = 4.0  # long enough for two lost packets
-_OWN_FIREWALL = (
-    "That can be your provider's firewall, or the machine's own (iptables, nftables, ufw), as on Oracle Cloud."
-)
+_NODE_PORTS = (layout.RELAY_PORT, layout.PROXY_PORT)
 
 
 def ports_of(machine: Machine) -> dict[int, str]:
     """Return the ports on which a machine listens, each with the beginning of its program's name."""
-    proxy = {} if machine.is_witness else dict.fromkeys((*_PUBLIC_PORTS, layout.PROXY_PORT), "caddy")
+    proxy = {} if machine.is_witness else dict.fromkeys((*PUBLIC_PORTS, layout.PROXY_PORT), "caddy")
     return proxy | {layout.RELAY_PORT: "python"}
 
 
 def check_firewalls(cluster: Cluster) -> None:
     """Check the ports of the new machines, from the other machines and from this computer."""
-    refusals = Refusals()
     # A firewall that rejects looks like a free port, so the machines that have never been used listen for a moment.
     fresh = [machine for machine in cluster.machines if not machine.facts.node]
     listeners = cluster.each(lambda machine: machine.ask("listen", *map(str, ports_of(machine))), fresh)
     listening = [machine for machine, answer in listeners.items() if answer]
-
-    def check(machine: Machine) -> None:
-        with refusals.collecting():
-            _check_from(machine, cluster, listening)
-        if machine in listening and not machine.is_witness and not cluster.deploy.balancer:
-            with refusals.collecting():
-                _check_public_ports(machine, public_address(machine, cluster.deploy.domains[0]))
-
+    visited = [machine for machine in listening if _gets_visitors(cluster, machine)]
     try:
-        cluster.each(check)
+        blocked = cluster.each(lambda machine: sorted(_blocked_ports(machine, cluster, listening)))
+        closed = cluster.each(lambda machine: find_closed_ports(cluster, machine), visited)
     finally:
         cluster.each(lambda machine: machine.ask("end_listening", listeners[machine]), listening)
+    refusals = Refusals()
+    if lines := [f"{machine} cannot reach {', '.join(ports)}." for machine, ports in blocked.items() if ports]:
+        refusals.add("\n".join([*lines, _how_to_connect(cluster)]))
+    # `find_drops` has the silent ports.
+    if rejected := [port for ports in closed.values() for port in ports if not port.is_silent]:
+        refusals.add(_describe_closed(rejected))
     refusals.raise_if_any()
+
+
+def _gets_visitors(cluster: Cluster, machine: Machine) -> bool:
+    return not machine.is_witness and not cluster.deploy.balancer
 
 
 def _untried_ports(machine: Machine, other: Machine) -> list[int]:
@@ -65,77 +59,69 @@ def _blocked_ports(machine: Machine, cluster: Cluster, listening: list[Machine])
             targets[f"{other.address}/{port}"] = (other, port)
     if not targets:
         return
-    failures = {}
-    for line in machine.ask("failing_ports", *targets).splitlines():
-        target, _, reason = line.partition(" ")
-        failures[target] = reason
+    failures = machine.find_failing_ports(targets)
     for target, (other, port) in targets.items():
         # A refusal comes from a firewall only if the machine listens.
         if target in failures and (failures[target] != "refused" or other in listening):
             yield f"port {port} of {other.name}"
 
 
-def _check_from(machine: Machine, cluster: Cluster, listening: list[Machine]) -> None:
-    blocked = sorted(_blocked_ports(machine, cluster, listening))
-    if blocked:
-        raise DeployError(
-            f"{machine} cannot reach {', '.join(blocked)}. Open the TCP ports {layout.RELAY_PORT} and "
-            f"{layout.PROXY_PORT} for {', '.join(node.address for node in cluster.machines)}. {_OWN_FIREWALL} On AWS, "
-            "list these addresses: a security group that names itself matches only private ones."
-        )
+def find_drops(cluster: Cluster) -> list[ClosedPort]:
+    """Return the silent ports for visitors. A free port refuses, so the machines need not listen for this."""
+    machines = [machine for machine in cluster.machines if _gets_visitors(cluster, machine)]
+    closed = cluster.each(lambda machine: find_closed_ports(cluster, machine), machines)
+    return [port for ports in closed.values() for port in ports if port.is_silent]
 
 
-def _check_public_ports(machine: Machine, address: str) -> None:
-    """Raise DeployError if a firewall rejects a port for visitors.
-
-    A timeout proves nothing, because this computer may reach the machine only through a jump host.
-    """
-    for port in _PUBLIC_PORTS:
-        try:
-            socket.create_connection((address, port), _TIMEOUT).close()
-        except OSError as error:
-            if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH) and _accepts(address, _SSH_PORT):
-                raise DeployError(
-                    f"A firewall rejects port {port} of {machine}. Open the TCP ports 80 and 443 for all. "
-                    f"{_OWN_FIREWALL}"
-                ) from error
+def check_drops(drops: Sequence[ClosedPort], caddyfile_of: Callable[[Machine], str]) -> None:
+    """Raise DeployError if the site needs one of these ports. `caddyfile_of` returns a machine's public.Caddyfile."""
+    needed = [drop for drop in drops if drop.port != HTTP_PORT or _needs_http(caddyfile_of(drop.machine))]
+    if needed:
+        raise DeployError(_describe_closed(needed))
 
 
-def find_dropping(cluster: Cluster) -> list[Machine]:
-    """Return the machines whose port 80 is silent, although this computer reaches them without a jump host."""
-
-    def drops(machine: Machine) -> bool:
-        address = public_address(machine, cluster.deploy.domains[0])
-        try:
-            socket.create_connection((address, _HTTP_PORT), _DROP_TIMEOUT).close()
-        except OSError as error:  # a free port refuses
-            return isinstance(error, TimeoutError) and any(_accepts(address, port) for port in _ssh_ports(machine))
-        return False
-
-    machines = [] if cluster.deploy.balancer else cluster.data_nodes
-    return [machine for machine, is_dropping in cluster.each(drops, machines).items() if is_dropping]
-
-
-def _ssh_ports(machine: Machine) -> set[int]:
-    return {listener.port for listener in machine.facts.listeners if listener.program == "sshd"} or {_SSH_PORT}
-
-
-def describe_drop(machine: Machine, caddyfile: str) -> str:
-    """Return the problem of a silent port 80, or "" if this public.Caddyfile gets certificates without that port."""
+def _needs_http(caddyfile: str) -> bool:
+    """Return False if this public.Caddyfile gets its certificates without port 80."""
     options = re.findall(r"^\s*(\w+)", caddyfile, re.MULTILINE)
     # templates/public.Caddyfile disables the challenge on port 443. A site may undo that, or add the one through DNS.
-    if "disable_tlsalpn_challenge" not in options or "dns" in options:
-        return ""
-    return (
-        f"A firewall drops connections to port 80 of {machine}. The certificate authority needs it to issue and renew "
-        f"certificates. Open the TCP ports 80 and 443 for all. {_OWN_FIREWALL} If this computer's network blocks "
-        "port 80, deploy from another one."
-    )
+    return "disable_tlsalpn_challenge" in options and "dns" not in options
 
 
-def _accepts(address: str, port: int) -> bool:
-    try:
-        with socket.create_connection((address, port), _TIMEOUT):
-            return True
-    except OSError:
-        return False
+def _describe_closed(closed: Sequence[ClosedPort]) -> str:
+    everyone = {"::/0" if ":" in port.address else "0.0.0.0/0" for port in closed}
+    lines = [
+        *map(str, closed),
+        "Visitors need port 443, and the certificate authority needs port 80.",
+        _how_to_open(PUBLIC_PORTS, sorted(everyone)),
+    ]
+    if any(not port.tried_from for port in closed):
+        lines.append("If this computer's network blocks the port, deploy from another one.")
+    return "\n".join(lines)
+
+
+def _how_to_connect(cluster: Cluster) -> str:
+    rules = _how_to_open(_NODE_PORTS, [machine.address for machine in cluster.machines])
+    return f"{rules}\nOn AWS, list these addresses: a security group that names itself matches only private ones."
+
+
+def _how_to_open(ports: Sequence[int], sources: Sequence[str]) -> str:
+    """Return the rule for a provider's firewall, and a command for each firewall that a machine may have."""
+    listed = ",".join(map(str, ports))
+    ufw = [f"ufw allow proto tcp from {source} to any port {listed}" for source in sources]
+    iptables = []
+    nftables = []
+    for program, protocol, is_ipv6 in (("iptables", "ip", False), ("ip6tables", "ip6", True)):
+        if group := ",".join(source for source in sources if (":" in source) == is_ipv6):
+            iptables.append(f"{program} -I INPUT -p tcp -s {group} -m multiport --dports {listed} -j ACCEPT")
+            nftables.append(f"{protocol} saddr {{ {group} }} tcp dport {{ {listed} }} accept")
+    lines = [
+        f"Open the TCP ports {' and '.join(map(str, ports))} for {', '.join(sources)} in your provider's firewall. "
+        "If a machine has a firewall of its own, open them there, too, as root.",
+        "With ufw, run:",
+        *(f"    {command}" for command in ufw),
+        "With iptables, as on Oracle Cloud, run:",
+        *(f"    {command}" for command in (*iptables, "netfilter-persistent save")),
+        'With nftables, put this first in the input chain of /etc/nftables.conf, and run "systemctl reload nftables":',
+        *(f"    {rule}" for rule in nftables),
+    ]
+    return "\n".join(lines)

@@ -180,6 +180,14 @@ class Machine:
     def read_release(self, id: str) -> Release:
         return Release.parse(self.call("release_file", id, MANIFEST))
 
+    def find_failing_ports(self, targets: Iterable[str]) -> dict[str, str]:
+        """Connect from this machine to each ADDRESS/PORT. Map those that fail to "refused" or "blocked"."""
+        failures = {}
+        for line in self.ask("failing_ports", *targets).splitlines():
+            target, _, reason = line.partition(" ")
+            failures[target] = reason
+        return failures
+
     def ask(self, function: str, *arguments: str) -> str:
         """Call a function that changes nothing, and return its output."""
         return self.call(function, *arguments).decode(errors="replace").strip()

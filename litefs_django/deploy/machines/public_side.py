@@ -65,6 +65,15 @@ def public_address(machine: Machine, domain: str) -> str:
     return next((address for address in addresses_of(domain) if address in own), machine.address)
 
 
+def visitors_addresses(machine: Machine, domains: Sequence[str], *, has_managed_records: bool) -> list[str]:
+    """Return each address of the machine that the domains' records name, or that the machines will put there."""
+    own = addresses_of_machines([machine])
+    found = {address for domain in domains for address in addresses_of(domain) if address in own}
+    if has_managed_records:
+        found.update(public_addresses(machine.address, machine.facts.addresses))
+    return sorted(found) or [machine.address]
+
+
 class PublicSide:
     """The site as a visitor reaches it at `address`, or else where DNS points. `machine` helps to verify it."""
 

@@ -52,7 +52,7 @@ def test_refusals(project: Project, machines: Machines) -> None:
     assert "A firewall rejects port 443 of web1" in refusal()
     machines.boot(2, 3)
     output = refusal(DOMAIN, "root@10.0.0.1", "root@10.0.0.2", "root@10.0.0.3")
-    assert "web2 (root@10.0.0.2) cannot reach port 20204 of web1. Open" in output
+    assert "web2 (root@10.0.0.2) cannot reach port 20204 of web1.\n" in output
     run(*machines.enter_network(1), "nft", "delete table inet t")
 
     run(*machines.enter_network(1), "nft", f"add table inet t; {chain.replace('{ 443, 20204 } reject', '80 drop')}")
