@@ -51,6 +51,7 @@ UNCOPIED = ".uncopied"  # in READER_COPY, while its files are still empty
 
 RUN = Path("/run/litefs-site")
 SERVER_STATUS = RUN / "server"
+LAST_FAILURE = RUN / "last_failure"  # why litefs_run has exited (supervisor/last_failure.py)
 SERVER_SOCKET = RUN / "server.socket"  # for the requests that have waited
 STATUS_SOCKET = RUN / "status.socket"
 READER_STATUS = RUN / "reader"

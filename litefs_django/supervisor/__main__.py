@@ -6,6 +6,7 @@ import logging
 import sys
 from pathlib import Path
 
+from litefs_django.supervisor import last_failure
 from litefs_django.supervisor.processes.output import Output
 from litefs_django.supervisor.supervisor import Supervisor
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
@@ -15,5 +16,6 @@ if __name__ == "__main__":
     config = SupervisorConfig.read(Path(sys.argv[1]))
     output = Output(config.name, is_verbose="--verbose" in sys.argv[2:])
     logging.basicConfig(level=logging.INFO, handlers=[output.log_handler])
-    supervisor = Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)
-    sys.exit(supervisor.run())
+    with last_failure.recording():
+        supervisor = Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)
+        sys.exit(supervisor.run())

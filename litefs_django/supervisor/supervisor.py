@@ -20,6 +20,7 @@ from litefs_django.conf.settings import endpoint
 from litefs_django.ipc import readers_file, write_counters
 from litefs_django.ipc.log_format import AS_EVENT
 from litefs_django.ipc.node_file import HEARTBEAT, NodeFileWriter
+from litefs_django.supervisor import last_failure
 from litefs_django.supervisor.commit_locks import CommitLocks
 from litefs_django.supervisor.control_requests import ControlRequests
 from litefs_django.supervisor.os_signals import FORWARDED, STOP, SignalQueue
@@ -82,6 +83,8 @@ class Supervisor:
         self._output = output
         self._stage = _Stage.STARTING
         self._shortage = ""  # the error that `_tick` has logged last
+        self._failure: Exception | None = None  # why `_run_node` has ended, unless that was requested
+        self._recovery = last_failure.Recovery()
         wake = self._signals.wake
 
         # The processes, and the files that they share. Each part gets only parts that stand above it.
@@ -193,6 +196,8 @@ class Supervisor:
             self._control.close()
             self._node_file.close()
             self._output.close(timeout=0.5)
+            if self._failure is not None:
+                last_failure.record(self._output.explain(self._failure))
             return int(end.value)
 
     def _run_node(self) -> Generator[str, None, int]:
@@ -213,14 +218,18 @@ class Supervisor:
                 logger.warning("there is no primary, serving reads from this node's copy")
             self._stage = _Stage.SERVING
             code = yield from self._app.run_application()
+            if code:
+                self._failure = SupervisorError(f"The application has exited with code {code}.")
         except _StopRequested:
             yield from self._let_work_finish()
         except LiteFSError as error:
             logger.error(str(error))
+            self._failure = error
             code = 1
-        except Exception:
+        except Exception as error:
             # Even a bug must not leave a mount and an application behind.
             logger.exception("internal error, shutting down")
+            self._failure = SupervisorError(f"Internal error: {error!r}")
             code = 1
         yield from self._stop(f"litefs_run failed with exit code {code}" if code else "")
         return self._app.exit_code if code is None else code
@@ -319,6 +328,7 @@ class Supervisor:
         self._node_file.set_has_primary(self._node_file.has_holder)
         self._workers.update(is_stopping=self._switchovers.is_stopping)
         self._app.repeat_skipped_writes(is_stopping=self._switchovers.is_stopping)
+        self._recovery.update(is_running=self._app.is_serving)
         return interruption
 
     def _ensure_running(self) -> None:

@@ -20,6 +20,7 @@ from litefs_django.conf.directories import free_space
 from litefs_django.health.disk import wanted_space
 from litefs_django.health.supervisor_status import SupervisorStatus
 from litefs_django.ipc.node_file import HEARTBEAT, NodeFileWriter
+from litefs_django.supervisor import last_failure
 from litefs_django.supervisor.control_requests import request_stop
 from litefs_django.supervisor.os_signals import STOP, SignalQueue
 from litefs_django.supervisor.processes.children import ProcessManager
@@ -75,15 +76,17 @@ class WitnessSupervisor:
     def run(self) -> int:
         """Run until SIGTERM or SIGINT, or until the lease process refuses to start. Return the exit code."""
         logger.info("%s is a witness", self._config.name)
-        code = 0
+        failure = None
+        recovery = last_failure.Recovery()
         try:
             while STOP.isdisjoint(self._signals.wait(HEARTBEAT)):
                 self._beat()
                 self._run_files.restore()
                 self._lease.ensure_running()
+                recovery.update(is_running=True)
         except SupervisorError as error:
             logger.error(str(error))
-            code = 1
+            failure = error
         logged = ""
         for status in self._lease.stop():
             if status != logged:
@@ -94,7 +97,10 @@ class WitnessSupervisor:
         self._control.close()
         self._node_file.close()
         self._output.close(timeout=0.5)
-        return code
+        if failure is None:
+            return 0
+        last_failure.record(self._output.explain(failure))
+        return 1
 
     def _beat(self) -> None:
         self._node_file.beat()

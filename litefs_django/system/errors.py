@@ -61,3 +61,12 @@ class MountError(LiteFSError):
 
 class SupervisorError(LiteFSError):
     """The supervisor cannot start, must exit, or rejects a command."""
+
+
+class ProcessFailed(SupervisorError):
+    """The supervisor must exit because of a child process. The last lines of `process` have the reason."""
+
+    def __init__(self, summary: str, process: str) -> None:
+        super().__init__(f'{summary} See the lines "{process} | ..." above.')
+        self.summary = summary
+        self.process = process

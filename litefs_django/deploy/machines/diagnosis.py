@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from litefs_django.data.moments import format_moment
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.failures import read_failure
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.preflight import check_owner
 from litefs_django.deploy.packing.release import Release
@@ -50,6 +52,8 @@ def find_problems(cluster: Cluster, release: Release) -> list[Problem]:
     for reported in cluster.problems:
         if reported.node in own and reported.rule in _REPLACED:
             continue
+        if reported.rule is Rule.NO_DATABASE and cluster.primary and cluster.primary.name in own:
+            continue  # the primary creates it once it has started
         problem = _in_plain_words(reported)
         if own and problem.rule in _CONSEQUENCES:
             problem = replace(problem, hint=f"Bring back {', '.join(own)}, as described above.")
@@ -73,6 +77,8 @@ def _find_own_problem(cluster: Cluster, machine: Machine, release: Release) -> P
         return Rule.NODE_DOWN.problem(f"{name} is a new machine.", name, _how_to_set_up(cluster, name, release))
     if machine in cluster.absent:
         return _describe_absent(cluster, machine)
+    if problem := _find_failure(cluster, machine):
+        return problem
     # The machines differ on purpose during a command, and the end of an interrupted one reaches them all.
     if not cluster.unfinished and not cluster.is_locked_by_other:
         try:
@@ -84,6 +90,22 @@ def _find_own_problem(cluster: Cluster, machine: Machine, release: Release) -> P
             fix = _how_to_restart(cluster).format(node=name)
             return Rule.RELEASE_OUTDATED.problem(f"{name} has missed a deploy or another command.", name, fix)
     return None if cluster.answers(name) else _describe_silent(cluster, machine)
+
+
+def _find_failure(cluster: Cluster, machine: Machine) -> Problem | None:
+    """Return the problem of a node that has failed, and has not come as far as its server since.
+
+    Such a node restarts again and again, so it may answer for a moment.
+    """
+    name = machine.name
+    has_started = cluster.answers(name) and (machine.is_witness or bool(machine.facts.server_state))
+    if has_started or machine.facts.service == "inactive":  # the owner has stopped it
+        return None
+    failure = read_failure(machine)
+    if failure is None:
+        return None
+    message = f"The site has failed on {name} at {format_moment(failure.time)}:\n{failure.reason}"
+    return Rule.NODE_DOWN.problem(message, name, f"Correct that, and deploy. `litefs_deploy logs {name}` has the log.")
 
 
 def _how_to_restart(cluster: Cluster) -> str:

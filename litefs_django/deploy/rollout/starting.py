@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.failures import describe_failures
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.system.waiting import wait_for
@@ -63,6 +64,8 @@ def start_nodes(
             cluster.wait_until_healthy(cluster.machines if is_new_cluster else [], _ELECTION_TIMEOUT)
             _wait_for_restore(cluster, console)
         except DeployError as error:
+            if reasons := describe_failures(cluster.machines):
+                raise DeployError(f"{reasons}\n\n{error}") from error
             source = error.machine if isinstance(error, _NotStarting) else cluster.machines[0]
             raise _as_error_with_log(source, str(error)) from error
 
@@ -153,7 +156,11 @@ def await_servers(cluster: Cluster, console: Console, machines: Sequence[Machine
             fix = _how_to_catch_up(cluster, console, machine)
             raise DeployError(f"{machine.name} runs, but has missed a deploy or a rollback.{fix}")
         if state != "serving":
-            raise _as_error_with_log(machine, f"The server of {machine.name} does not start.")
+            message = f"The server of {machine.name} does not start."
+            # After "failed", litefs_run still runs, and its log ends with the server's error.
+            if state != "failed" and (reason := describe_failures([machine])):
+                raise DeployError(f"{reason}\n\n{message}")
+            raise _as_error_with_log(machine, message)
 
     cluster.each(wait, [machine for machine in machines if not (machine.is_witness or machine.facts.is_pinned)])
 

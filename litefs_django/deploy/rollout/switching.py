@@ -12,6 +12,7 @@ from litefs_django.deploy.common.visit import Response, page_problem
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.failures import describe_failures
 from litefs_django.deploy.machines.health import is_caddy_running
 from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
@@ -208,8 +209,8 @@ class Switch:
         def await_start(machine: Machine) -> None:
             if machine.is_witness:
                 self._await_vote(machine)
-            elif await_server(machine, self._intent.generation, self._console) != "serving":
-                raise self._as_failure(machine, "does not start")
+            elif (state := await_server(machine, self._intent.generation, self._console)) != "serving":
+                raise self._as_failure(machine, "does not start", may_have_exited=state != "failed")
 
         self._cluster.each(await_start, machines, may_die=True)
         # Only now: a replica forwards the page to the primary's server.
@@ -229,7 +230,7 @@ class Switch:
         if witness.name not in self._cluster.members:
             return
         if not wait_for(votes, _READY_TIMEOUT):
-            raise self._as_failure(witness, "does not vote")
+            raise self._as_failure(witness, "does not vote", may_have_exited=True)
 
     def _await_joining(self, machines: Sequence[Machine]) -> None:
         """Like `_await`, but cause no rollback: the other machines serve the release."""
@@ -247,6 +248,8 @@ class Switch:
         if problem := find_page_problem(machine, self.release):
             raise self._as_failure(machine, problem)
 
-    def _as_failure(self, machine: Machine, problem: str) -> NotServing:
-        log = machine.ask("recent_log", "litefs-site", "80")
-        return NotServing(f"Log of {machine.name}:\n{log}\n\nRelease {self.release.id} {problem} on {machine.name}.")
+    def _as_failure(self, machine: Machine, problem: str, *, may_have_exited: bool = False) -> NotServing:
+        """Return the error with the reason why litefs_run has exited, or else with the log."""
+        reason = describe_failures([machine]) if may_have_exited else ""
+        reason = reason or f"Log of {machine.name}:\n{machine.ask('recent_log', 'litefs-site', '80')}"
+        return NotServing(f"{reason}\n\nRelease {self.release.id} {problem} on {machine.name}.")

@@ -103,8 +103,29 @@ class Command(LiteFSCommand):
         refuse_litefs_on_windows()
         if sys.platform != "linux":
             raise CommandError('LiteFS runs on Linux only. To develop without it set LITEFS["ENABLED"] to False.')
+        from litefs_django.supervisor import last_failure
+        from litefs_django.supervisor.start.launch import become_supervisor
+
+        with last_failure.recording():
+            description = self._prepare(
+                options, command, commands, migration, restore=restore, bootstrap=bootstrap, witness=witness
+            )
+        become_supervisor(description, is_verbose=self.verbosity > 1)
+
+    def _prepare(
+        self,
+        options: dict[str, Any],
+        command: list[str],
+        on_primary: list[tuple[str, ...]],
+        migration: tuple[str, ...],
+        *,
+        restore: str | None,
+        bootstrap: bool,
+        witness: bool,
+    ) -> Path:
+        """Check the node, and write its configuration. Return the path for `become_supervisor`."""
         from litefs_django.supervisor.processes.secret_keys import write_hashes
-        from litefs_django.supervisor.start.launch import become_supervisor, prepare, prepare_witness
+        from litefs_django.supervisor.start.launch import prepare, prepare_witness
 
         try:
             settings = site_conf.read()
@@ -117,7 +138,7 @@ class Command(LiteFSCommand):
                 description = prepare(
                     settings,
                     tuple(command),
-                    on_primary=commands,
+                    on_primary=on_primary,
                     restore=_recovery(options, settings, restore),
                     migrate=migration,
                     reload=_manage(options, "litefs_reload"),
@@ -131,7 +152,7 @@ class Command(LiteFSCommand):
             raise CommandError(f"The settings are invalid:\n{error}") from error
         except OSError as error:
             raise CommandError(str(error)) from error
-        become_supervisor(description, is_verbose=self.verbosity > 1)
+        return description
 
     def _report(self, text: str) -> None:
         self.stderr.write(text, style_func=str)

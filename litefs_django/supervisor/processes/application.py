@@ -14,7 +14,7 @@ from litefs_django.supervisor.processes.children import Backoff, ChildProcess, P
 from litefs_django.supervisor.processes.first_sync import format_elapsed
 from litefs_django.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django.supervisor.supervisor_config import Command, SupervisorConfig
-from litefs_django.system.errors import SupervisorError
+from litefs_django.system.errors import ProcessFailed, SupervisorError
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class ApplicationProcess:
             "recover", self._config.restore, lambda: "restoring the databases if they are empty"
         )
         if child.returncode:
-            raise SupervisorError('The restore failed. See the lines "recover | ..." above.')
+            raise ProcessFailed("The restore failed.", "recover")
 
     def migrate(self) -> Generator[str, None, None]:
         """Run litefs_migrate: it migrates on the primary and waits for the migrations on replicas."""
@@ -114,7 +114,7 @@ class ApplicationProcess:
             child.stop()
             yield "stopping processes started by the migrations"
         if child.returncode:
-            raise SupervisorError('The migrations failed. See the lines "migrate | ..." above.')
+            raise ProcessFailed("The migrations failed.", "migrate")
 
     def run_application(self) -> Generator[str, None, int]:
         """Run the application and return its exit code."""

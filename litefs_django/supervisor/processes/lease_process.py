@@ -20,7 +20,7 @@ from litefs_django.ipc.node_file import NodeFileWriter, boottime_ns
 from litefs_django.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
 from litefs_django.supervisor.supervisor_config import LeaseCommand
 from litefs_django.system import unix_socket
-from litefs_django.system.errors import SupervisorError
+from litefs_django.system.errors import ProcessFailed, SupervisorError
 from litefs_django.system.threads import Loop
 from litefs_django.system.waiting import wait_for
 
@@ -77,7 +77,7 @@ class LeaseProcess(RestartedProcess):
         super()._handle_exit(child)
         # After a first heartbeat, an error may be temporary.
         if child.returncode is not None and child.returncode > 0 and not self._node_file.lease_heartbeat:
-            raise SupervisorError('The lease process cannot start. See the lines "lease | ..." above.')
+            raise ProcessFailed("The lease process cannot start.", "lease")
 
     def kill(self) -> None:
         """Send SIGKILL. `ensure_running` starts the next process."""

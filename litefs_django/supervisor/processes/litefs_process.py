@@ -28,7 +28,7 @@ from litefs_django.supervisor.processes.mount_cleanup import MountCleanup
 from litefs_django.supervisor.processes.mount_watch import MountReport, MountWatch
 from litefs_django.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django.system import system_calls, unix_socket
-from litefs_django.system.errors import SupervisorError
+from litefs_django.system.errors import ProcessFailed, SupervisorError
 from litefs_django.system.mount_table import is_mounted
 
 logger = logging.getLogger(__name__)
@@ -182,7 +182,7 @@ class LiteFSProcess:
         if self.repair.findings.refusal is not None:
             self._failed_at = None
         if self._failed_at is not None and time.monotonic() > self._failed_at + _LOG_DELAY:
-            raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
+            raise ProcessFailed("LiteFS cannot start.", "litefs")
 
     def is_surely_replica(self) -> bool:
         """Return True if LiteFS does not run or its mount says that it is a replica. Blocks while the mount hangs."""

@@ -23,6 +23,7 @@ from datetime import datetime
 from litefs_django.ipc.log_format import EVENT_PREFIX, LevelFormatter
 from litefs_django.supervisor.processes.routine_lines import RoutineLines
 from litefs_django.supervisor.processes.stderr_buffer import StderrBuffer
+from litefs_django.system.errors import ProcessFailed
 from litefs_django.system.threads import Loop
 
 _MAX_LINE = 65536  # longer lines are split, to bound memory
@@ -30,6 +31,7 @@ _OWN = "litefs_run"
 _EVENT_SOURCES = (_OWN, "lease")
 _EVENTS = 50
 _MAX_EVENT = 500  # characters
+_LAST_LINES = 5  # of each process, for the reason of a failure
 
 # Level at the beginning of a line: "INFO ..." (LevelFormatter), 'level=INFO msg="..."' or "ERROR: ..." (LiteFS).
 _LEVEL = re.compile(r"(?:level=)?(DEBUG|INFO|WARN|WARNING|ERROR|CRITICAL):? ")
@@ -61,6 +63,7 @@ class Output:
         self._litefs_lines = RoutineLines()
         self._selector = selectors.DefaultSelector()
         self.events: deque[tuple[float, str]] = deque(maxlen=_EVENTS)
+        self._last_lines: dict[str, deque[tuple[str, str]]] = {}  # the level and the text, by the name of the process
         self._own = self.open(_OWN)
         self.log_handler = _PipeHandler(self._own)
         self._loop = Loop("output", self._copy, 0.0)
@@ -72,6 +75,7 @@ class Output:
         `on_line` is called with each line, in the thread that reads the pipes.
         """
         reader, writer = os.pipe()
+        self._last_lines[name] = deque(maxlen=_LAST_LINES)
         self._selector.register(reader, selectors.EVENT_READ, _Source(name, on_line))
         return writer
 
@@ -81,6 +85,14 @@ class Output:
         os.close(self._own)
         self._loop.join(timeout)
         self._stderr.close(deadline - time.monotonic())
+
+    def explain(self, error: Exception) -> str:
+        """Return a reason that needs no log around it. Call this after `close`, when all lines have arrived."""
+        if not isinstance(error, ProcessFailed):
+            return str(error) or repr(error)
+        lines = list(self._last_lines.get(error.process, ()))
+        errors = [text for level, text in lines if level in ("ERROR", "CRITICAL")]
+        return "\n".join([error.summary, *(errors or [text for _, text in lines])])
 
     def _copy(self) -> None:
         for key, _ in self._selector.select():
@@ -110,6 +122,8 @@ class Output:
             level = self._litefs_lines.classify(text, time.monotonic())
             if level == "DEBUG" and not self._shows_routine:
                 return b""
+        if level != "DEBUG" and text and not text.startswith("  "):  # not the frames of a traceback
+            self._last_lines[name].append((level, text))
         if name in _EVENT_SOURCES and text.startswith(EVENT_PREFIX):
             text = text.removeprefix(EVENT_PREFIX)
             self.events.append((now, text[:_MAX_EVENT]))

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.commands import status
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, DAILY
 from litefs_django.deploy.machines import health
@@ -269,8 +270,8 @@ def test_ssh_is_awaited_only_if_the_machine_may_be_alive(
     read = Machine.read_facts
 
     def read_slowly(machine: Machine) -> None:
-        if machine.name == "web1":
-            ended.wait(0.3 if is_alive else None)
+        if machine.name == "web1" and ended.wait(0.3 if is_alive else None):
+            return  # the test has ended, so the call would reach the real ssh
         read(machine)
 
     monkeypatch.setattr(Machine, "read_facts", read_slowly)
@@ -282,3 +283,29 @@ def test_ssh_is_awaited_only_if_the_machine_may_be_alive(
     finally:
         ended.set()
     assert (code, "answers neither this computer nor" in output) == (int(state != "running"), not is_alive)
+
+
+def test_the_last_failure_of_a_node(owner: Owner, monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
+    settings.TIME_ZONE = "UTC"
+    asked = []
+    answer = World.answer
+
+    def answer_with_failure(world: World, name: str, function: str, words: tuple[str, ...]) -> str | bytes:
+        if words[-1:] != (str(layout.LAST_FAILURE),):
+            return answer(world, name, function, words)
+        asked.append(name)
+        return "86400\nThe restore failed."
+
+    monkeypatch.setattr(World, "answer", answer_with_failure)
+    world = World(3)
+    assert owner.run(world, "status")[0] == 0
+    assert asked == []
+    # LiteFS answers for a moment in each attempt, but no server starts.
+    server = World.server
+    monkeypatch.setattr(World, "server", lambda world, name: "" if name == "web1" else server(world, name))
+    missing = asdict(Rule.NO_DATABASE.problem("db.sqlite3 does not exist yet."))
+    report(monkeypatch, lambda world, found: found["problems"].append(missing))
+    code, output = owner.run(world, "status")
+    assert code == 1
+    assert "does not exist yet" not in output
+    assert "- The site has failed on web1 at 1970-01-02 00:00:00 UTC:\n    The restore failed.\n  Fix" in output

@@ -74,7 +74,7 @@ def test_a_restore_that_keeps_failing_ends_all_waits(states: list[str], restarts
         wait_for_restore(restoring(["", "", ""], "000"), restoring(states, restarts))
 
 
-def failed_start(log: str | Exception, election_error: DeployError | None = None) -> str:
+def failed_start(log: str | Exception, election_error: DeployError | None = None, stored: bytes = b"") -> str:
     """Return the error of a start in which web2 crashes. `log` is the result of reading a log, after the name."""
 
     def machine(name: str, state: str) -> Mock:
@@ -85,7 +85,7 @@ def failed_start(log: str | Exception, election_error: DeployError | None = None
                 raise log
             return f"{name} {log}"
 
-        result = Mock(is_witness=False, ask=ask)
+        result = Mock(is_witness=False, ask=ask, call=Mock(return_value=stored))
         result.name = name
         return result
 
@@ -101,6 +101,17 @@ def failed_start(log: str | Exception, election_error: DeployError | None = None
 def test_a_failed_start_shows_the_log_of_the_failing_machine() -> None:
     assert failed_start("log") == "Log of web2:\nweb2 log\n\nlitefs_run does not start on web2."
     assert failed_start("log", DeployError("No primary.")) == "Log of web1:\nweb1 log\n\nNo primary."
+
+
+def test_a_failed_start_shows_the_stored_reason_in_place_of_the_log() -> None:
+    assert failed_start("log", stored=b"1\nThe restore failed.\nNo such\x1bbucket.\n").splitlines() == [
+        "The site has failed on web1, web2:",
+        "    The restore failed.",
+        "    No such bucket.",
+        "",
+        "litefs_run does not start on web2.",
+    ]
+    assert failed_start("log", stored=b"damaged").startswith("Log of web2")
 
 
 def test_a_failed_start_keeps_its_error_without_a_log() -> None:
