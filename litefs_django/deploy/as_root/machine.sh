@@ -905,6 +905,7 @@ export_databases() {
 
 restart() {
     date +%s > "$DEPLOY/since"
+    [ ! -e "$RUN/last_failure" ] || as_site rm -f "$RUN/last_failure" # the next start may have other settings
     systemctl --quiet enable litefs-site
     sync "$UNITS"/*.wants
     quietly systemctl restart litefs-site

@@ -16,9 +16,11 @@ from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.public_ports import ClosedPort
 from litefs_django.deploy.packing.environment_file import (
     check_environment_file,
     check_not_committed,
+    keep_out_of_git,
     readable_variables,
 )
 from litefs_django.deploy.packing.release import RESERVED_NAMES, ReleaseBuilder
@@ -47,7 +49,7 @@ def run_prechecks(
         with refusals.collecting():
             cluster.connect(stack)
             _check_names(cluster, clearance)
-            dropping = run_in_thread(lambda: firewalls.find_dropping(cluster))
+            dropping = run_in_thread(lambda: firewalls.find_drops(cluster))
             checking = run_in_thread(lambda: preflight.check_all(cluster, requirements, clearance.warnings.append))
             newest = cluster.newest
             if newest is not None and preflight.has_domain(cluster, newest):
@@ -59,7 +61,7 @@ def run_prechecks(
             with refusals.collecting():
                 _check_ipv6(deployment, clearance)
             with refusals.collecting():
-                _check_port_80(deployment, clearance, dropping.result())
+                _check_drops(deployment, clearance, dropping.result())
             with refusals.collecting():
                 checking.result()
                 clearance.dns.check()
@@ -95,15 +97,17 @@ def _check_ipv6(deployment: Deployment, clearance: Clearance) -> None:
             )
 
 
-def _check_port_80(deployment: Deployment, clearance: Clearance, dropping: list[Machine]) -> None:
-    """Refuse machines whose firewall drops port 80. They could neither get nor renew a certificate."""
-    if clearance.checked is None:
-        return
-    for machine in dropping:
-        values = {"site": clearance.checked.builder.site, "deploy": deployment.cluster.deploy, "node": machine.name}
-        caddyfile = render(deployment.project, "public.Caddyfile", values)
-        if problem := firewalls.describe_drop(machine, caddyfile):
-            clearance.refusals.add(problem)
+def _check_drops(deployment: Deployment, clearance: Clearance, drops: list[ClosedPort]) -> None:
+    """Refuse machines whose firewall drops a port that visitors or the certificate authority need."""
+    checked = clearance.checked
+
+    def caddyfile_of(machine: Machine) -> str:
+        if checked is None:  # the site does not load, so the need for port 80 is unknown
+            return ""
+        values = {"site": checked.builder.site, "deploy": deployment.cluster.deploy, "node": machine.name}
+        return render(deployment.project, "public.Caddyfile", values)
+
+    firewalls.check_drops(drops, caddyfile_of)
 
 
 def _check_times(cluster: Cluster, clearance: Clearance) -> None:
@@ -170,7 +174,10 @@ def _read_environment(deployment: Deployment, clearance: Clearance) -> Mapping[s
             )
         return old
     with clearance.refusals.collecting():
-        check_not_committed(path)
+        if clearance.is_dry_run:
+            check_not_committed(path)
+        else:
+            keep_out_of_git(path, deployment.project, deployment.console.note)
     with clearance.refusals.collecting():
         check_environment_file(path, old)
         check_own_key(deployment)

@@ -275,7 +275,7 @@ def _new_media_root(project: Project) -> str:
             root = find_requirements(project.directory).root
         except DeployError:  # the checks report it
             root = project.directory
-        if project.path(own).is_relative_to(root) and has_only_data(project.path(own), project.directory):
+        if is_in_project(project.path(own), root) and has_only_data(project.path(own), project.directory):
             return ""
     return unused_media_root(project.directory).name
 
