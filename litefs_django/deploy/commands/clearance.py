@@ -52,7 +52,7 @@ class Clearance:
         for text in self.warnings:
             console.note(f"Warning: {self.without_unwritten_file(text)}")
         if self.deployed is None and self.needs_env_file and not exists(self._deployment.environment_path):
-            console.note(f"There is no {env_file} yet. If you create it, add it to .gitignore.")
+            console.note(f"There is no {env_file} yet. If you create it, the deploy adds it to .gitignore.")
         for text in self.notes:
             console.note(text)
 
