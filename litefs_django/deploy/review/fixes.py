@@ -9,7 +9,7 @@ from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.job_checks import check_schedule
 from litefs_django.deploy.review.queue_checks import check_beat_file, check_workers
-from litefs_django.deploy.review.settings_checks import check_local_servers
+from litefs_django.deploy.review.server_checks import check_local_servers
 from litefs_django.deploy.review.written_checks import check_written
 
 

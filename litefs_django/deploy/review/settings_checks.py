@@ -10,27 +10,23 @@ from pathlib import Path
 
 from django.conf import settings
 
-from litefs_django.checks.local_data_scan import match_local_server
 from litefs_django.conf import site_conf
 from litefs_django.deploy import node_settings
-from litefs_django.deploy.common.fix import adding
 from litefs_django.deploy.packing.import_paths import is_in_project
-from litefs_django.deploy.project.loading import LoadedSettings
-from litefs_django.deploy.project.project import Project
+from litefs_django.deploy.project.loading import PLACEHOLDER
 from litefs_django.deploy.project.settings_modules import is_complete, is_for_development, modules_for
 from litefs_django.deploy.review.engines import as_replaced_engine, replaced_engines
 from litefs_django.deploy.review.file_checks import including
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
-from litefs_django.deploy.review.written_checks import as_lost_queue, huey_class
 from litefs_django.system.paths import exists
 
 _COMPARED = ("DATABASES", "STORAGES", "LITEFS", "WAGTAILDOCS_SERVE_METHOD", *node_settings.HTTPS)
 # The places, as `_differences` spells them, whose values node_settings.py replaces in each deployment.
 _ALWAYS = re.compile(r'DATABASES.*\["NAME"\]|STORAGES\["default"\]\["BACKEND"\]|LITEFS\["ENABLED"\]')
 _LOCAL_HOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|\[?::1\]?|testserver|\*|")
+_OF_MISSING_VARIABLE = re.compile(rf"\b(None|{PLACEHOLDER})\b")
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
-_WITH_SERVERS = re.compile("CACHES|CHANNEL|BROKER|CELERY|DJANGO_HUEY|RQ_|Q_CLUSTER")
 _MAY_KEEP_OLD_VALUE = re.compile("FALLBACKS|DIRS?$")  # like SECRET_KEY_FALLBACKS and STATICFILES_DIRS
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
 
@@ -208,7 +204,9 @@ def _check_copies(release: CopiedRelease, name: str, advice: str) -> Iterator[Fi
 @release_checks.register
 def check_hosts(release: CopiedRelease) -> Iterator[Finding]:
     """Warn about the site's own ALLOWED_HOSTS, which the machines replace (W117)."""
-    allowed = map(str, release.shipped.base.get("ALLOWED_HOSTS") or ())
+    own = release.shipped.base.get("ALLOWED_HOSTS") or ()
+    entries = map(str, [own] if isinstance(own, str) else own)
+    allowed = [host for host in entries if not _OF_MISSING_VARIABLE.search(host)]
     domains = release.project.deploy.domains
     if hosts := [host for host in allowed if not _LOCAL_HOST.fullmatch(host) and host.lower() not in domains]:
         message = f"The machines do not serve these entries of ALLOWED_HOSTS in {release.base}: {', '.join(hosts)}."
@@ -261,52 +259,9 @@ def check_backup(release: CopiedRelease) -> Iterator[Finding]:
         yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {release.project.file}.')
 
 
-def check_local_servers(project: Project) -> Iterator[Finding]:
-    """Report caches and queues that expect their server on the same machine (E119)."""
-
-    def is_provided(package: str, setting: str) -> bool:
-        # A channel layer keeps nothing that the next primary needs.
-        return package in project.deploy.packages and (not project.is_cluster or setting == "CHANNEL_LAYERS")
-
-    places: dict[str, list[str]] = {}
-    for name, place, text in project.loaded.texts():
-        if match_local_server(text) and _WITH_SERVERS.search(name) and not is_provided(_server_package(text), name):
-            places.setdefault(_server_package(text), []).append(place)
-    if _has_local_huey(project.loaded) and not is_provided("redis-server", "HUEY"):
-        yield as_lost_queue(project, "E119", "HUEY: the queue expects redis-server on the site's own machine.")
-    for package, found in places.items():
-        message = f"{listing(found)}: the site expects {package} on its own machine."
-        hint = "Use a server that all machines reach, or a backend that needs none."
-        if project.is_cluster:
-            yield Finding("E119", f"{message} Each machine would have its own, with other data.", hint)
-        else:
-            hint += f" To install it, add to {project.file}:"
-            yield Finding("E119", message, hint, [adding("PACKAGES", [package])])
-
-
-def _has_local_huey(loaded: LoadedSettings) -> bool:
-    """Return True if Huey's queue is in Redis on localhost, which is its default."""
-    if not re.fullmatch(r"huey\..*Redis\w*Huey", huey_class(loaded)):
-        return False
-    own = loaded.values.get("HUEY") or {}
-    options = {**own, **(own.get("connection") or {})}
-    if options.get("immediate") or options.get("connection_pool"):
-        return False
-    return bool(match_local_server(str(options.get("url") or options.get("host") or "localhost")))
-
-
 def _escaped(text: str) -> str:
     """Return the text as it appears inside a string of JSON."""
     return json.dumps(text)[1:-1]
-
-
-def _server_package(address: str) -> str:
-    """Return the system package of the server that this URL or address seems to name."""
-    if "amqp" in address:
-        return "rabbitmq-server"
-    if "11211" in address:  # Memcached's default port
-        return "memcached"
-    return "redis-server"
 
 
 def _differences(place: str, own: object, value: object) -> Iterator[str]:

@@ -24,7 +24,7 @@ from litefs_django.deploy.review.cron_times import as_calendar_events
 from litefs_django.deploy.review.findings import Finding, causes_first
 from litefs_django.deploy.review.fixes import check_needs, find_fixes
 from litefs_django.deploy.review.registry import LoadedSite
-from litefs_django.deploy.review.settings_checks import check_local_servers
+from litefs_django.deploy.review.server_checks import check_local_servers
 from litefs_django.huey import DatabaseHuey
 
 calls: list[object] = []
