@@ -30,6 +30,7 @@ class SiteSettings:
     not_uploads: Sequence[str]  # the prefixes of other storages in it, whose files may be private and are not imported
     readers: Sequence[str] = ()  # the nodes that never become the primary
     has_database_cache: bool = False
+    has_outside_uploads: bool = False  # the default storage is neither on the disk nor in the database, like S3
     has_alerts: bool = False
     time_zone: str = ""
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name

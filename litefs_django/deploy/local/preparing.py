@@ -7,17 +7,16 @@ import os
 import sys
 from pathlib import Path
 
-from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
 from litefs_django.checks.storages import disk_storages
 from litefs_django.conf import site_conf
-from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.read_only import place_for_lines
+from litefs_django.deploy.review.app_checks import stores_uploads
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 
@@ -32,7 +31,7 @@ def prepare(uploads: str | None) -> None:
     call_command("litefs_migrate", verbosity=0)
     for alias in site_conf.databases():
         call_command("createcachetable", database=alias, verbosity=0)
-    if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
+    if uploads and stores_uploads():
         try:
             call_command("litefs_files", "import", uploads, verbosity=0)
         except CommandError:

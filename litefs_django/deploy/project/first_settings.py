@@ -9,9 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from django.conf import global_settings, settings
-from django.core.files.storage import FileSystemStorage
-from django.utils.module_loading import import_string
+from django.conf import settings
 
 from litefs_django.conf import site_conf, validators
 from litefs_django.conf.directories import has_only_data
@@ -126,16 +124,15 @@ def draft_settings(
         console.note(f"The machines get a new SECRET_KEY. {fix}")
     project = Project(
         directory=file.project,
-        root=file.project,
+        root=_find_root(file.project),
         deployment=file.name,
         file=file.path.name,
         deploy=deploy,
         loaded=loaded,
     )
-    shares_media = _has_storage_on_disk(loaded)
+    compiles = _lacks_translations(project)
     values = {
-        "shares_media": shares_media,
-        "media_root": _new_media_root(project) if shares_media else "",
+        "media_root": _new_media_root(project),
         "module": module,
         "env_file": file.env_file,
         "key_variable": key_variable,
@@ -150,7 +147,8 @@ def draft_settings(
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "renamed_databases": _as_python(_renamed_databases(loaded)),
         "public_uploads": _public_uploads(file, loaded, console, is_dry_run=is_dry_run),
-        "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
+        "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded, compiles)]),
+        "packages": json.dumps(["gettext"] if compiles else []),
     }
     return Draft(project=file.project, values=values, own=_own_choices(loaded, deploy))
 
@@ -260,30 +258,48 @@ def _renamed_databases(loaded: LoadedSettings) -> dict[str, str]:
     return {alias: path.name for alias, path in paths.items() if len(path.parts) > 1}
 
 
-def _has_storage_on_disk(loaded: LoadedSettings) -> bool:
-    """Return False if the default storage keeps its files elsewhere, such as in S3."""
-    backend = loaded.values.get("STORAGES", {}).get("default", global_settings.STORAGES["default"]).get("BACKEND")
-    with suppress(Exception):  # the checks report a storage that cannot be imported
-        return issubclass(import_string(backend), FileSystemStorage)
-    return True
+def _find_root(directory: Path) -> Path:
+    try:
+        return find_requirements(directory).root
+    except DeployError:  # the checks report it
+        return directory
 
 
 def _new_media_root(project: Project) -> str:
     """Return the name of a directory for the uploads; "" if the machines can share the site's own MEDIA_ROOT."""
-    if own := project.loaded.values.get("MEDIA_ROOT"):
-        try:
-            root = find_requirements(project.directory).root
-        except DeployError:  # the checks report it
-            root = project.directory
-        if project.path(own).is_relative_to(root) and has_only_data(project.path(own), project.directory):
-            return ""
+    own = project.loaded.values.get("MEDIA_ROOT")
+    if own and project.path(own).is_relative_to(project.root) and has_only_data(project.path(own), project.directory):
+        return ""
     return unused_media_root(project.directory).name
 
 
-def _build_commands(loaded: LoadedSettings) -> Iterator[str]:
+def _lacks_translations(project: Project) -> bool:
+    """Return True if the release has a .po file without its .mo file, usually because git ignores those."""
+    if not project.loaded.values.get("USE_I18N", True):
+        return False
+    try:
+        return not compiled_translations(project) <= project.files.paths
+    except DeployError:  # git has failed, which the checks report
+        return False
+
+
+def compiled_translations(project: Project) -> set[Path]:
+    """Return the .mo files that compilemessages creates in the release, and that Django loads."""
+    named = [*map(project.path, project.loaded.values.get("LOCALE_PATHS", ()))]
+    # The command does not search above manage.py.
+    searched = {path for path in project.locale_directories if path in named or path.is_relative_to(project.directory)}
+    sources = (path for path in project.files.paths if path.suffix == ".po" and path.parent.name == "LC_MESSAGES")
+    return {path.with_suffix(".mo") for path in sources if not searched.isdisjoint(path.parents)}
+
+
+def _build_commands(loaded: LoadedSettings, compiles: bool) -> Iterator[str]:
+    if compiles:
+        yield "compilemessages"
     if any("staticfiles" in name.lower() for name in loaded.values.get("INSTALLED_APPS", ())):
         yield "collectstatic --noinput"
     if loaded.has_app("compressor") and loaded.values.get("COMPRESS_OFFLINE"):
+        if any(cache.get("LOCATION") for cache in loaded.values.get("CACHES", {}).values()):
+            yield "createcachetable"  # the next command uses the cache, and BUILD begins with empty databases
         yield "compress --force"
 
 

@@ -24,6 +24,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django.checks.setups import uploads_directory
 from litefs_django.checks.storages import file_fields, media_prefixes
+from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import LoadedSite, site_checks
@@ -37,6 +38,11 @@ _SIGNED_STORAGE = "litefs_django.deploy.uploads.signed_storage.SignedStorage"
 def stores_uploads() -> bool:
     """Return True if the default storage is in the database."""
     return _backend_extends("default", _DATABASE_STORAGE)
+
+
+def has_outside_uploads() -> bool:
+    """Return True if the default storage is one that the deploy does not manage, such as S3."""
+    return not is_on_disk("default", if_unknown=True) and not stores_uploads()
 
 
 def _backend_extends(alias: str, class_path: str) -> bool:
@@ -70,7 +76,7 @@ def check_uploads(site: LoadedSite) -> Iterator[Finding]:
     deploy = site.deploy
     file = site.file
     yield from _check_mixed_storages()
-    if not hasattr(settings, "SITE_URLCONF"):  # the site does not use our views for uploads
+    if not hasattr(settings, "SITE_URLCONF") or has_outside_uploads():  # the site does not use our views for uploads
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
         message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."

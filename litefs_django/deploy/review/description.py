@@ -21,7 +21,6 @@ from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.checks.forwarding import MIDDLEWARE, middleware_order_messages, secret_errors
 from litefs_django.checks.local_data_scan import cluster_warnings
 from litefs_django.checks.setups import is_shared
-from litefs_django.checks.storages import disk_storages
 from litefs_django.conf import site_conf
 from litefs_django.conf.changed_settings import as_text
 from litefs_django.conf.parse import parse_settings
@@ -29,6 +28,7 @@ from litefs_django.conf.settings import AlertsConfig, LiteFSSettings
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import parse_deploy_settings
 from litefs_django.deploy.common.site import SiteSettings
+from litefs_django.deploy.common.storages import storage_directories
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks  # noqa: F401  # registers the checks
@@ -51,11 +51,11 @@ def describe(
     """
     litefs = _online_settings()
     copy = Path(root)
+    storages = storage_directories()  # first, because the checks would end in a traceback with a broken storage
     errors, warnings = _other_checks()
     errors += _errors_on_machines(litefs)
     options = {**settings.LITEFS_DEPLOY, "ENV_FILE": env_file}  # type: ignore[misc]
     deploy = parse_deploy_settings(json.loads(json.dumps(options, default=str)))  # as the command has read them
-    storages = {place: Path(storage.location) for place, storage in disk_storages().items()}
     inside = {place: os.path.relpath(path, copy) for place, path in storages.items() if _is_in_release(path, copy)}
     home = str(Path.home())
     foreign = {place: str(path).replace(home, "~", 1) for place, path in storages.items() if place not in inside}
@@ -156,6 +156,7 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
         time_zone=settings.TIME_ZONE or "",
         shared={name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
         stores_uploads=app_checks.stores_uploads(),
+        has_outside_uploads=app_checks.has_outside_uploads(),
         media_root=media.relative_to(copy).as_posix() if copy in media.parents else "",
         not_uploads=not_uploads,
     )

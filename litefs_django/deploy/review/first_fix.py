@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from django.conf import settings
 
-from litefs_django.checks.storages import disk_storages
 from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.common.fix import Fix
+from litefs_django.deploy.common.storages import storage_directories
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.requirements import find_requirements
@@ -105,8 +105,11 @@ def _other_storages(project: Project) -> Iterator[tuple[str, Path]]:
     differing = [alias for alias, entry in settings.STORAGES.items() if _backend(theirs.get(alias)) != _backend(entry)]
     skipped = [f'STORAGES["{alias}"]' for alias in ("default", *differing)]
     uploads = local_uploads()
-    for place, storage in disk_storages().items():
-        path = Path(storage.location)
+    try:
+        directories = storage_directories()
+    except DeployError:  # the machines may have the variable that this computer lacks; otherwise, the checks report it
+        return
+    for place, path in directories.items():
         is_upload = uploads is not None and path.is_relative_to(uploads) and has_only_data(uploads, project.directory)
         if place not in skipped and not is_upload and project.root in path.parents:
             yield place, path

@@ -233,7 +233,7 @@ def _find_uploads(site: Site) -> Path | None:
     """Return this computer's directory with the files that the machines' default storage must have."""
     if site.stores_uploads:  # in the database
         directory = local_uploads()
-    elif MEDIA in site.shared and settings.MEDIA_ROOT:
+    elif MEDIA in site.shared and settings.MEDIA_ROOT and not site.has_outside_uploads:
         directory = Path(settings.MEDIA_ROOT).absolute()
     else:  # in a storage that the deploy does not manage, such as S3
         return None

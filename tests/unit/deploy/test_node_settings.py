@@ -142,11 +142,14 @@ def test_the_database_is_no_place_for_uploads(configured: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_new_file_names_no_place_for_another_storage(checkout: Checkout) -> None:
+def test_a_new_file_shares_media_root_for_any_storage(checkout: Checkout) -> None:
     storages = """
         from django.conf import global_settings
         STORAGES = global_settings.STORAGES | {"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}}
     """
     checkout.add({"shop/settings.py": storages})
-    assert checkout.deploy(*FIRST).has_begun
-    assert 'databases={"default": "db.sqlite3"})\n' in (checkout.path / "litefs_settings.py").read_text()
+    result = checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "W110" not in result.warnings  # that storage has its own URLs
+    code = 'print(*settings.ONLINE_LITEFS["SHARED_DIRECTORIES"], settings.STORAGES["default"]["BACKEND"])'
+    assert checkout.printed_on_machine(code) == "MEDIA_ROOT django.core.files.storage.InMemoryStorage"

@@ -187,3 +187,11 @@ def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     displaced = {"before-copy-data/site/src/data/key": "built"}
     assert [read(disk.state / "built") for disk in disks] == [displaced, {}]
     assert [read(disk.state / "conflicts") for disk in disks] == [{}, displaced]
+
+
+@pytest.mark.parametrize("is_outside", [False, True])
+def test_uploads_are_not_copied_for_a_bucket(tmp_path: Path, settings: Any, is_outside: bool) -> None:
+    """The machines share MEDIA_ROOT then, too, but the site would not find its uploads there."""
+    settings.MEDIA_ROOT = tmp_path
+    site: Any = SimpleNamespace(stores_uploads=False, shared={"MEDIA_ROOT": "media"}, has_outside_uploads=is_outside)
+    assert first_data._find_uploads(site) == (None if is_outside else tmp_path)
