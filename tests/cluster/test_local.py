@@ -172,6 +172,39 @@ def test_a_site_with_tasks_and_files_needs_no_line(local: Local) -> None:
 
 
 @pytest.mark.exhaustive
+def test_a_site_that_expects_redis_and_has_a_bucket(local: Local) -> None:
+    settings = """
+        from django.conf import global_settings
+        CACHES = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache"}}
+        CACHES["default"]["LOCATION"] = "redis://127.0.0.1:1"
+        SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+        STORAGES = global_settings.STORAGES | {"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}}
+        MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "https://bucket.test/"
+    """
+    urls = """
+        from django.conf import settings
+        from django.core.cache import cache
+        from django.http import HttpResponse
+
+        def visit(request):
+            request.session["seen"] = True
+            cache.add("visits", 0)
+            with open(settings.MEDIA_ROOT / "visits", "a") as file:
+                file.write("x")
+            return HttpResponse(f"{cache.incr('visits')} {(settings.MEDIA_ROOT / 'visits').read_text()}")
+
+        urlpatterns += [path("visit", visit)]
+    """
+    local.checkout.add({"shop/settings.py": settings, "shop/urls.py": urls, "media/a.txt": "upload"})
+    with local.serving():
+        survivor = next(name for name in local.urls if name != local.primary)
+        assert local.get(survivor, "/visit") == "1 x"
+        local.run("kill", local.primary)
+        assert local.get(survivor, "/visit") == "2 xx"
+    assert "Warning" not in local.output.partition("Not a copy")[0]
+
+
+@pytest.mark.exhaustive
 def test_the_line_that_shares_a_written_stylesheet(local: Local) -> None:
     urls = """
         from django.conf import settings

@@ -43,6 +43,8 @@ class Clearance:
         self.refusals = Refusals()
         self.warnings: list[str] = []  # the thread of `preflight` appends, too
         self.needs_env_file = False  # True if a finding advises a variable in that file
+        self.is_first = not deployment.is_saved  # True if the owner has to confirm the settings
+        self.omissions: list[str] = []  # for that question; see first_summary.py
         self.next_runs: list[str] = []  # a line for each scheduled command
 
     def report(self) -> None:

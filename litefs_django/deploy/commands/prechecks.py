@@ -11,6 +11,7 @@ from django.utils import timezone
 from litefs_django.deploy.commands.choosing_versions import choose_versions
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
+from litefs_django.deploy.commands.first_summary import describe_omissions
 from litefs_django.deploy.commands.key_copy import check_own_key
 from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
@@ -142,6 +143,9 @@ def _check_site(
     project = Project.of_deployment(file, root, cluster.deploy, deployment.loaded)
     review = ReleaseReview(project, file.text, environment, deployment.temporary)
     review.run(clearance.refusals, has_several_processes=_has_several_processes(cluster, environment))
+    if is_first or clearance.is_first:
+        clearance.is_first = True
+        clearance.omissions = list(describe_omissions(project, review))
     if review.secret_key == "":
         env_file = cluster.deploy.env_file
         clearance.refusals.add(f"SECRET_KEY is empty. In {env_file}, give it a value or remove its line.")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from litefs_django.conf.validators import redacted
-from litefs_django.deploy.commands import dry_run, key_copy, replacing
+from litefs_django.deploy.commands import dry_run, first_summary, key_copy, replacing
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.prechecks import run_prechecks
@@ -18,7 +18,6 @@ from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.packing.resolving import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
-from litefs_django.deploy.review.first_fix import describe
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -52,9 +51,9 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         deployment.note_machines()
         replacing.check_deploy(cluster, deployment.console)
         copies_key = key_copy.needs_copy(deployment, checked, replaces_secrets=choices.replace_secrets)
-        _print_additions(deployment, copies_key=copies_key)
-        if deployment.fix.lines:
-            deployment.console.confirm("Deploy with these settings")
+        _print_additions(deployment, clearance, copies_key=copies_key)
+        if clearance.is_first:
+            first_summary.confirm(deployment)
         clearance.dns.announce()
         clearance.dns.confirm()
         copies_data = choices.copy_data
@@ -98,7 +97,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         _print_files(deployment, checked.builder)
     clearance.report()
     if clearance.refusals:
-        _print_additions(deployment, copies_key=False)
+        _print_additions(deployment, clearance, copies_key=False)
         if not deployment.is_saved and clearance.refusals.needs_settings_file:
             deployment.console.note(
                 "A dry run writes no file. Run the command without --dry-run to get the generated settings as "
@@ -112,7 +111,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     clearance.dns.announce()
     secrets = installing.cluster_secrets(cluster)
     copies_key = key_copy.needs_copy(deployment, checked, replaces_secrets=choices.replace_secrets)
-    _print_additions(deployment, copies_key=copies_key)
+    _print_additions(deployment, clearance, copies_key=copies_key)
     if copies_key:
         _add_key(checked.builder, secrets)
     if cluster.newest is None:
@@ -158,14 +157,14 @@ def _save_new_settings(deployment: Deployment, clearance: Clearance) -> None:
     deployment.file.path.write_text(deployment.file.text, "utf-8")
     deployment.console.note(f"Wrote {deployment.file.path}. {next_step}")
     if clearance.refusals:  # the next run finds the file, and adds nothing
-        _print_additions(deployment, copies_key=False)
+        _print_additions(deployment, clearance, copies_key=False)
 
 
-def _print_additions(deployment: Deployment, *, copies_key: bool) -> None:
-    """Show what this deploy adds to the generated settings and to the environment file."""
+def _print_additions(deployment: Deployment, clearance: Clearance, *, copies_key: bool) -> None:
+    """Show the summary of a first deploy, and what this deploy adds to the environment file."""
     note = deployment.console.note
-    if deployment.fix.lines:
-        note(f"For this site, the generated {deployment.file.path.name} has:{describe(deployment.fix)}")
+    if clearance.is_first:
+        note("\n".join([first_summary.describe_settings(deployment), *clearance.omissions]))
     if MAIL_ADMINS in deployment.fix.settings:  # they may be the authors of a public project
         admins = (entry if isinstance(entry, str) else entry[-1] for entry in deployment.loaded.values["ADMINS"])
         note(f"Alerts go to ADMINS: {', '.join(admins)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Mapping
 from copy import deepcopy
@@ -14,15 +15,15 @@ from typing import Any
 
 from django.conf import global_settings, settings
 
-from litefs_django.checks.storages import disk_storages
 from litefs_django.conf import site_conf
 from litefs_django.conf.directories import has_only_data, is_general
-from litefs_django.conf.media_root import SHARES_MEDIA_ROOT, is_on_disk
+from litefs_django.conf.media_root import SHARES_MEDIA_ROOT
 from litefs_django.conf.plain_values import as_plain
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_uploads, unused_media_root
 from litefs_django.deploy.common.fix import Fix
+from litefs_django.deploy.common.storages import storage_directories
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.disks import NO_PATH, Disk, built_static
@@ -30,14 +31,16 @@ from litefs_django.deploy.local.node_description import PlaceOfUploads, run_line
 from litefs_django.deploy.local.workspace import NAMES
 from litefs_django.deploy.on_machine.site_files.unshared import STATIC
 from litefs_django.deploy.packing.import_paths import is_in_project
-from litefs_django.deploy.project import upload_access
+from litefs_django.deploy.project import other_platforms, upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
 from litefs_django.deploy.review.first_fix import describe, first_fix
+from litefs_django.deploy.review.server_checks import DATABASE_CACHE, replace_caches
 from litefs_django.system.paths import exists
 
 _USED_KEYS = ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SCHEDULE", "SHARED_DIRECTORIES", "WORKERS")
+_NAMES_DIRECTORY = re.compile("DIR|FOLDER|LOCATION|ROOT", re.IGNORECASE)
 
 
 class LocalSite:
@@ -90,12 +93,15 @@ class LocalSite:
         )
         try:
             fix = first_fix(project)
+            processes = "" if self._file.text else other_platforms.quote(other_platforms.find_processes(project))
         except DeployError as error:  # git has failed, which the nodes do not need
             console.note(f"Warning: the nodes lack the settings that a first deploy would add. {error}")
             return
         if self._file.text:
             # The file has the choices. But the settings for development have their own logs and their own queue.
-            fix = Fix(directories=fix.directories, settings=fix.settings)
+            fix = Fix(directories=fix.directories, settings=self._without_unused_caches(fix, project))
+        if processes:
+            console.note(f'The nodes run only LITEFS_DEPLOY["WORKERS"], and none of these commands:{processes}')
         if not fix.lines:
             return
         console.note(f"The nodes assume these settings, as a first deploy does:{describe(fix)}")
@@ -112,6 +118,14 @@ class LocalSite:
         values = deepcopy(dict(self.loaded.values))
         run_lines(fix.settings, values)
         self.loaded = replace(self.loaded, values=json.loads(json.dumps(as_plain(values))))
+
+    def _without_unused_caches(self, fix: Fix, project: Project) -> list[str]:
+        """Return the lines of the fix. If the machines use a server as a cache, the site may need its own methods."""
+        of_caches = replace_caches(project)
+        backends = [cache.get("BACKEND") for cache in self.deployed.get("CACHES", {}).values()]
+        if of_caches is None or DATABASE_CACHE in backends:
+            return list(fix.settings)
+        return [line for line in fix.settings if line not in of_caches.settings]
 
     def _as_deployed(self) -> LoadedSettings:
         """Return the settings for development, with the directories that the nodes share."""
@@ -144,9 +158,8 @@ class LocalSite:
 
     @property
     def place_of_uploads(self) -> PlaceOfUploads:
-        # A first deploy shares MEDIA_ROOT if the default storage is on the disk.
-        is_shared = self.deployed.get(SHARES_MEDIA_ROOT) if self.deployed else is_on_disk("default")
-        if is_shared:
+        # A first deploy always shares MEDIA_ROOT. An existing file may not.
+        if not self.deployed or self.deployed.get(SHARES_MEDIA_ROOT):
             return "directory"
         return "disk" if self._deployed_storage == global_settings.STORAGES["default"] else "storage"
 
@@ -170,8 +183,7 @@ class LocalSite:
     @cached_property
     def named_paths(self) -> dict[str, Path]:
         """The absolute paths in the settings, by their place there."""
-        texts = {place: text for _, place, text in self.loaded.texts() if text.startswith("/") and text.isprintable()}
-        return {place: Path(os.path.realpath(text)) for place, text in texts.items() if not NO_PATH.search(place)}
+        return {place: Path(os.path.realpath(text)) for _, place, text in self.loaded.texts() if _is_path(place, text)}
 
     @cached_property
     def root(self) -> Path:
@@ -192,11 +204,17 @@ class LocalSite:
 
     @cached_property
     def storages(self) -> dict[str, Path]:
-        """The directories of uploads, by the setting or the field that uses them."""
-        found = {name: storage.location for name, storage in disk_storages(with_thumbnails=True).items()}
+        """The directories of uploads, by the setting or the field that uses them. Raise DeployError."""
+        try:
+            found = storage_directories(with_thumbnails=True)
+        except DeployError as error:
+            # Only a traced run of the settings shows the variables that they read.
+            loader = Loader.for_checkout(self.directory, self.workspace)
+            traced = loader.load_once(f"from {settings.SETTINGS_MODULE} import *")
+            raise DeployError(f"{error}{traced.suspect_variables(str(error), 'your shell')}") from error
         if settings.MEDIA_ROOT:
-            found["MEDIA_ROOT"] = settings.MEDIA_ROOT
-        return {name: Path(path).resolve() for name, path in found.items()}
+            found["MEDIA_ROOT"] = Path(settings.MEDIA_ROOT)
+        return {name: path.resolve() for name, path in found.items()}
 
     @property
     def uploads(self) -> Path | None:
@@ -241,6 +259,14 @@ class LocalSite:
                     f'LITEFS_DEPLOY["SHARED_DIRECTORIES"]: {name!r} is not valid. Name a directory of the project that '
                     "contains no code."
                 )
+
+
+def _is_path(place: str, text: str) -> bool:
+    """Return True if a text in the settings is an absolute path on the disk, and not that of a URL."""
+    if not text.startswith("/") or text.startswith("//") or not text.isprintable() or NO_PATH.search(place):
+        return False
+    # Linux also has directories like /media and /home, so only the setting's name can tell.
+    return "/" in text.strip("/") or _NAMES_DIRECTORY.search(place) is not None
 
 
 def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:

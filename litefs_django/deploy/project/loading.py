@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ _OF_THE_SYSTEM = re.compile(r"PATH|LANG|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPRE
 _SECRET_KEY = secrets.token_urlsafe(50)
 _TIMEOUT = 300  # seconds
 _RECENT_VARIABLES = 3  # of those that failing settings have read in vain, the last few may be the cause
+_SUSPECTS = 8  # unset variables in an error
 _ERROR_LINES = 200  # from the end of a failed process's output
 
 
@@ -47,6 +48,19 @@ class LoadedSettings:
     error: str  # the end of the traceback, or ""
     stand_ins: Mapping[str, str]  # missing variables that the settings need, with made-up or local values
     online_reason: str = ""  # why the settings needed the network, if they did
+    # The unset variables that the site's own code has asked for, each with its default or None.
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+
+    def suspect_variables(self, error: str, place: str) -> str:
+        """Return a last line for an error, with the unset variables that may be its cause; "" if there are none."""
+        if not self.defaults:
+            return ""
+        # A site may read a hundred. Prefer those that have a word in common with the error, and those without a value.
+        words = set(re.findall("[A-Z]{3,}", error.upper()))
+        ranks = {name: (-len(words & set(name.split("_"))), value is not None) for name, value in self.defaults.items()}
+        names = sorted(ranks, key=ranks.__getitem__)
+        listed = ", ".join(names[:_SUSPECTS]) + (f" and {len(names) - _SUSPECTS} more" if names[_SUSPECTS:] else "")
+        return f"\nThe settings read variables that are not set: {listed}. If the site needs one, set it in {place}."
 
     def has_app(self, name: str) -> bool:
         return any(entry.partition(".apps.")[0] == name for entry in self.values.get("INSTALLED_APPS", ()))
@@ -131,7 +145,9 @@ class Loader:
         """Like `load_settings`, but raise the error of the settings."""
         loaded = self.load_settings(text)
         if loaded.error:
-            raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {env_file}.")
+            advice = loaded.suspect_variables(loaded.error, env_file)
+            advice = advice or f"\nThe settings read their variables from {env_file}."
+            raise as_loading_error(f"{loaded.error}{advice}")
         return loaded
 
     def _load(self, text: str, stand_ins: Mapping[str, str], without_debug: Sequence[str] = ()) -> LoadedSettings:

@@ -40,7 +40,7 @@ class ReleaseReview:
     def __init__(self, project: Project, text: str, environment: Mapping[str, str], temporary: Path) -> None:
         self._project = project
         self._text = text
-        self._environment = environment
+        self.environment = environment
         self._temporary = temporary
         self._copy = temporary / "site"  # where `Loader.for_release` puts the files
         self._import_paths = import_paths(project.directory, project.root)
@@ -53,6 +53,7 @@ class ReleaseReview:
         # The results of `run`. If the release does not load, `site` and `description` stay None.
         self.site: Site | None = None
         self.description: Description | None = None
+        self.shipped: LoadedSettings | None = None  # the settings, as they load in the copy
         self.secret_key: str | None = None  # that of the release; None if its settings have none
         self.findings: list[Finding] = []  # without the silenced ones
         self.warnings: list[str] = []  # about the checks themselves
@@ -72,7 +73,7 @@ class ReleaseReview:
                 copy=self._copy,
                 shipped=shipped,
                 base=base_module(self._text),
-                environment=self._environment,
+                environment=self.environment,
                 debug=comparing.result(),
                 description=self.description,
             )
@@ -94,6 +95,7 @@ class ReleaseReview:
         """Load the settings of the release. Give `loader` the variables that they have needed."""
         env_file = self._project.deploy.env_file
         shipped = self.loader.load_settings(self._text)
+        self.shipped = shipped
         self.secret_key = shipped.values.get("SECRET_KEY")
         if lines := "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins):
             fix = f"Let git ignore {env_file}, and add to {env_file}:{lines}"
@@ -110,7 +112,7 @@ class ReleaseReview:
         for path in (*project.kept, *written):
             if project.root in path.parents and not os.path.isfile(path):
                 (self._copy / path.relative_to(project.root)).mkdir(parents=True, exist_ok=True)
-        return loader.having(self._environment)
+        return loader.having(self.environment)
 
     def _describe(self, shipped: LoadedSettings, has_several_processes: bool) -> Description:
         """Run the task `describe`, and store `site`. Raise DeployError."""
@@ -132,6 +134,7 @@ class ReleaseReview:
             raise DeployError(
                 f"{str(error).replace(f'{self._copy}/', '')}\nThe release has only the variables of {deploy.env_file}, "
                 f'and lacks the files that git ignores, unless LITEFS_DEPLOY["INCLUDE"] in {project.file} lists them.'
+                f"{shipped.suspect_variables(str(error), deploy.env_file)}"
             ) from error
         description = from_json(Description, result)
         if description.nodes != {name: name in deploy.witnesses for name in deploy.machines}:
@@ -139,7 +142,7 @@ class ReleaseReview:
         self.site = Site(
             project=project.directory,
             deploy=deploy,
-            environment=self._environment,
+            environment=self.environment,
             import_paths=self._import_paths,
             missing_workers=missing_commands(project),
             **field_values(description.site),

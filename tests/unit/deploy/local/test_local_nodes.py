@@ -176,3 +176,35 @@ def test_the_mounts_of_a_dead_node_are_released_before_its_start(monkeypatch: py
     cluster = running.RunningCluster(Mock(disks={node.name: Mock()}), {"web1": node}, Mock(), Mock())
     cluster._act(node, "start")
     assert [call[0] for call in steps.mock_calls] == ["release_shared", "start"]
+
+
+def test_the_nodes_share_media_root_for_any_storage(tmp_path: Path) -> None:
+    storages = {"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}}
+    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media"):
+        assert LocalSite(tmp_path, tmp_path / "nodes").shared == {"MEDIA_ROOT": tmp_path / "media"}
+
+
+def test_a_url_is_no_directory(tmp_path: Path) -> None:
+    with override_settings(OPEN_PAGES=["/home", "/media/"], CDN="//usr/share", DATA_DIR="/data", FONTS="/usr/share"):
+        named = LocalSite(tmp_path, tmp_path).named_paths
+    assert named.keys() & {"OPEN_PAGES[0]", "OPEN_PAGES[1]", "CDN", "DATA_DIR", "FONTS"} == {"DATA_DIR", "FONTS"}
+
+
+@pytest.mark.parametrize(
+    ("deployed", "is_replaced"), [("", True), ("litefs_django.cache.DatabaseCache", True), ("remote.Redis", False)]
+)
+def test_the_nodes_replace_a_local_redis_if_the_machines_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deployed: str, is_replaced: bool
+) -> None:
+    subprocess.run(["git", "init", "--quiet", "--template=", tmp_path], check=True)
+    (tmp_path / "Procfile").write_text("clock: python tick.py")
+    (tmp_path / "litefs_settings.py").write_text("LITEFS_DEPLOY = {}" if deployed else "")
+    monkeypatch.setattr(LocalSite, "_load_deployed", lambda site: None)
+    with override_settings(CACHES={"default": {"BACKEND": "local.Redis", "LOCATION": "redis://localhost"}}):
+        site = LocalSite(tmp_path, tmp_path / "nodes")
+    site.deployed = {"CACHES": {"default": {"BACKEND": deployed}}} if deployed else {}
+    console = Mock()
+    site.assume_fixes(console)
+    assert (site.loaded.values["CACHES"]["default"]["BACKEND"] != "local.Redis") == is_replaced
+    assert ("clock: python tick.py" in str(console.note.mock_calls)) == (not deployed)
+    assert site.deploy.workers == []
