@@ -182,6 +182,7 @@ class Owner:
             checked=SimpleNamespace(builder=builder, loader=SimpleNamespace(find_pending=find_pending)),
             deployed=None,
             deployed_release=None,
+            is_first=False,
             refusals=Refusals(),
             dns=dns,
             report=lambda: None,

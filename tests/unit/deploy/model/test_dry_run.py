@@ -96,7 +96,7 @@ def test_a_dry_run_checks_the_shared_directories(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_dry_run_checks_the_data_of_a_first_deploy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    clearance = Mock(refusals=Refusals(), without_unwritten_file=str)
+    clearance = Mock(is_first=False, refusals=Refusals(), without_unwritten_file=str)
     monkeypatch.setattr(shipping, "run_prechecks", Mock(return_value=clearance))
     monkeypatch.setattr(replacing, "check_deploy", Mock())
     monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", Mock(return_value=False))
