@@ -15,6 +15,7 @@ from litefs_django.conf.directories import has_only_data
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.fix import adding
 from litefs_django.deploy.errors import DeployError, SettingsMistake
+from litefs_django.deploy.project.first_settings import compiled_translations
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.registry import CopiedRelease, release_checks
@@ -76,8 +77,11 @@ def check_left_out(release: CopiedRelease) -> Iterator[Finding]:
 
 def needed_assets(project: Project) -> Iterator[_Needed]:
     """Yield the static files, templates and translations that the release leaves out. A build usually makes them."""
+    compiles = any("compilemessages" in command for command in project.deploy.build)
+    built = compiled_translations(project) if compiles else set()
     for directory in project.locale_directories:
-        yield from ((path, directory / "**/*.mo") for path in project.files.left_out(directory) if path.suffix == ".mo")
+        lacking = (path for path in project.files.left_out(directory) if path.suffix == ".mo" and path not in built)
+        yield from ((path, directory / "**/*.mo") for path in lacking)
     for directory in (*project.static_directories, *project.template_directories):
         found = list(project.files.left_out(directory))
         for path in found:

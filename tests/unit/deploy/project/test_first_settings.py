@@ -90,6 +90,15 @@ BUILT = {".gitignore": "dist/\n*.mo", "shop/static/dist/main.js": "", "shop/loca
 
 
 @pytest.mark.slow
+def test_ignored_translations_are_compiled_instead_of_offered(checkout: Checkout) -> None:
+    messages = "shop/locale/de/LC_MESSAGES/django"
+    checkout.add({".gitignore": "*.mo", f"{messages}.po": "", f"{messages}.mo": ""})
+    result = checkout.deploy(*FIRST, "--noinput")
+    assert result.has_begun, result.refusal
+    assert '"INCLUDE": []' in (checkout.path / "litefs_settings.py").read_text()
+
+
+@pytest.mark.slow
 def test_the_first_deploy_offers_built_files(checkout: Checkout) -> None:
     checkout.add(BUILT | {"shop/static/site.css": ""})
     result = checkout.deploy(*FIRST, answers="y\ny\n")
