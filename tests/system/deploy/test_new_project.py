@@ -61,7 +61,7 @@ def test_a_new_uv_project_and_a_change_of_python(machines: Machines, debian: int
     output = project.deploy(DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--no-copy-data", "--noinput")
     assert output.endswith("Healthy.\n")
     assert versions() == {(VERSIONS["3.15"], django)}
-    assert machines.ssh(1, "sudo -u litefs-site find /srv/litefs-site/pythons -writable").stdout == ""
+    assert machines.ssh(1, "cd /; sudo -u litefs-site find /srv/litefs-site/pythons -writable").stdout == ""
 
     with visitors(machines, *numbers) as visits:
         project.replace("pyproject.toml", ">=3.15", ">=3.14")
