@@ -21,6 +21,7 @@ from django.conf import settings
 from django.contrib import auth
 from django.contrib.auth.models import User
 from django.core.cache import caches
+from django.core.serializers.json import DjangoJSONEncoder
 from django.core.signals import request_finished, request_started
 from django.db import connections, transaction
 from django.dispatch import receiver
@@ -183,8 +184,10 @@ def _run_steps(request: HttpRequest) -> Iterator[object]:
 
 
 @csrf_exempt
-def plain(request: HttpRequest) -> JsonResponse:
-    return JsonResponse(list(_run_steps(request)), safe=False)
+def plain(request: HttpRequest) -> HttpResponse:
+    # For a list, JsonResponse needs an argument that Django 6.2 deprecates.
+    content = json.dumps(list(_run_steps(request)), cls=DjangoJSONEncoder)
+    return HttpResponse(content, content_type="application/json")
 
 
 @csrf_exempt

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from django.http import HttpRequest
-from django.utils.deprecation import MiddlewareMixin
+
+from tests.support.project.compatibility import MiddlewareMixin
 
 
 class SubdomainMiddleware(MiddlewareMixin):

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import io
+from functools import cached_property
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIRequest
 from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest
+from django.http.request import HttpHeaders
 from django.test import AsyncRequestFactory, override_settings
 from django.urls import get_script_prefix, set_script_prefix
 
@@ -41,6 +43,7 @@ def forward(request: HttpRequest, kind: str, path: str, *added: tuple[str, str],
     signature = SIGNER.sign(hop, parts)
     headers = [*parts.headers, (HOP, signature), *seal(SIGNER, signature, parts), *added]
     received = create(kind, headers, path, **more)
+    assert HOP in received.headers  # the request caches them, as after an earlier middleware
     receiver = keep_original(received)
     assert receiver.hop is not None
     assert receiver.envelope is not None
@@ -77,6 +80,16 @@ def test_only_original_headers(sender: str, receiver: str) -> None:
     assert seen(there) == expected | {"REMOTE_ADDR": "203.0.113.7"}
     assert there.COOKIES.keys() == {"b"}
     assert there.is_secure()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_headers_that_functools_has_cached(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Django 6.2 caches them in this way."""
+    headers = cached_property(lambda request: HttpHeaders(request.META))
+    headers.__set_name__(HttpRequest, "headers")
+    monkeypatch.setattr(HttpRequest, "headers", headers)
+    there = forward(create(kind, [("Host", "www.example.com")]), kind, "/", ("Authorization", "x"))
+    assert dict(there.headers) == {"Host": "www.example.com"}
 
 
 @pytest.mark.parametrize("is_forced", [True, False])

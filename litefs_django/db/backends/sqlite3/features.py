@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from functools import cached_property
 from typing import Any
 
 from django.db.backends.sqlite3 import features
-from django.utils.functional import cached_property
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
