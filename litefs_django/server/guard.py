@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+import gunicorn
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.http import HttpRequest
@@ -28,6 +29,7 @@ from litefs_django.server.request_head import Head, parse_start
 from litefs_django.server.routes import PROBE, find_view
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
+from litefs_django.system.extras import pip_command
 
 UPLOAD_TIMEOUT = 60.0  # seconds without a byte from the visitor
 DOWNLOAD_TIMEOUT = 600.0  # seconds to send a block; a proxy's buffers hide the progress of a slow visitor
@@ -41,6 +43,15 @@ _REASONS = {
     error_pages.TOO_SLOW: "too_slow",
     error_pages.DISK_FULL: "disk_full",
 }
+
+
+def refuse_old_gunicorn() -> None:
+    """For a worker's `setup`, which gunicorn calls before it listens. It prints a RuntimeError without a traceback."""
+    if gunicorn.version_info < (27,):
+        raise RuntimeError(
+            f"The workers of litefs_django need gunicorn 27 or later, not {gunicorn.__version__}. "
+            f"Run: {pip_command(['gunicorn'])}"
+        )
 
 
 class RefusalResponse(NamedTuple):

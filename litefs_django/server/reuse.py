@@ -77,8 +77,7 @@ def is_offered(headers: list[tuple[str, str]]) -> bool:
 class Reuse:
     """Answers the requests that Caddy would repeat if their connection broke. Thread-safe."""
 
-    def __init__(self, *, may_keep: bool) -> None:
-        self._may_keep = may_keep
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._began: dict[ReusableSocket, float] = {}  # the running requests whose connections stay open
         self._last_request = 0.0
@@ -93,7 +92,7 @@ class Reuse:
         headers.remove(_OFFER)
         now = time.monotonic()
         has_body = any(name in ("CONTENT-LENGTH", "TRANSFER-ENCODING") for name, _ in headers)
-        if not self._may_keep or now > connection.accepted_at + _LIFETIME or has_body:
+        if now > connection.accepted_at + _LIFETIME or has_body:
             return respond()
         headers.remove(_CLOSE)
         with self._lock:

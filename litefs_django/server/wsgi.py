@@ -10,14 +10,13 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-import gunicorn
 from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from gunicorn.workers import gthread
 
 from litefs_django.server import listeners
 from litefs_django.server.admission import Gate
-from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard
+from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard, refuse_old_gunicorn
 from litefs_django.server.reuse import ReusableSocket, Reuse, is_offered
 from litefs_django.server.wsgi_scheduler import Scheduler
 
@@ -34,6 +33,10 @@ class Worker(gthread.ThreadWorker):
     _next_heartbeat = 0.0
     _has_closed_listeners = False
 
+    @classmethod
+    def setup(cls) -> None:
+        refuse_old_gunicorn()
+
     def load_wsgi(self) -> None:
         super().load_wsgi()
         if iscoroutinefunction(self.wsgi) or iscoroutinefunction(type(self.wsgi).__call__):
@@ -48,8 +51,7 @@ class Worker(gthread.ThreadWorker):
         max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.worker_connections = max(self.cfg.worker_connections, min(wanted, max_files // 2))
         self._gate = guard.gate
-        # gunicorn before 27 may send a body after a 204, or leave open connections unanswered while it stops.
-        self._reuse = Reuse(may_keep=gunicorn.version_info >= (27,))
+        self._reuse = Reuse()
         self.tpool = Scheduler(self.wsgi, guard, is_stopping=lambda: not self.alive)
         self.wsgi = self.tpool.application
         listeners.allow_handshakes(self)
@@ -73,9 +75,8 @@ class Worker(gthread.ThreadWorker):
 
     def handle(self, connection: Any) -> Any:
         """Limit the time for sending to a visitor, and let gunicorn read and answer one request."""
-        # The timeout is set once for each connection. A new one has no parser yet, except in gunicorn before 24.
-        may_be_new = connection.parser is None or gunicorn.version_info < (24,)
-        if may_be_new:
+        # The timeout is set once for each connection. A new one has no parser yet.
+        if connection.parser is None:
             # This is a `struct timeval`: seconds and microseconds.
             timeout = struct.pack("ll", int(DOWNLOAD_TIMEOUT), 0)
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
@@ -88,13 +89,10 @@ class Worker(gthread.ThreadWorker):
             self._next_heartbeat = now + _HEARTBEAT_INTERVAL
             super().notify()
 
-    def accept(self, *args: Any) -> None:
-        """Accept many connections at once, with few system calls: each one gives up the GIL.
-
-        Before 24, gunicorn also passes the address. It would wait for the first bytes, and drop the request at a stop.
-        """
+    def accept(self, listener: socket.socket) -> None:
+        """Accept many connections at once, with few system calls: each one gives up the GIL."""
         for _ in range(self.cfg.threads):
-            has_accepted = self._accept_one(args[-1])
+            has_accepted = self._accept_one(listener)
             # Without a crowd, leave the next connection to any worker that has time.
             if not has_accepted or not self._gate.is_crowded() or not self.is_accepting():
                 return
@@ -111,9 +109,6 @@ class Worker(gthread.ThreadWorker):
         return True
 
     def handle_request(self, request: Any, connection: Any) -> Any:
-        # gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For.
-        if gunicorn.version_info < (22,):
-            request.headers = [(name, value) for name, value in request.headers if "_" not in name]
         respond = partial(super().handle_request, request, connection)
         if is_offered(request.headers) and isinstance(connection.sock, ReusableSocket):  # TLS replaces the socket
             return self._reuse.answer(connection.sock, request.headers, respond)

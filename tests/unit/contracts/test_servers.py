@@ -10,7 +10,6 @@ from contextlib import closing
 from typing import Any
 from unittest.mock import Mock, patch
 
-import gunicorn
 import pytest
 import uvicorn
 from gunicorn.config import Config
@@ -90,11 +89,7 @@ def test_handle_answers_one_request(worker: Any, connection: Any, client: socket
     assert vars(connection)["parser"] is None
     assert not connection.cfg.is_ssl
     client.sendall(REQUEST + b"GET /next")
-    if gunicorn.version_info < (24,):
-        connection.init()
-        assert worker.handle(connection) == (stays_open, connection)
-    else:
-        assert worker.handle(connection) is stays_open
+    assert worker.handle(connection) is stays_open
     assert client.recv(1000).startswith(b"HTTP/1.1 200")
     assert worker.wsgi.call_args.args[0]["gunicorn.socket"] is connection.sock
     assert connection.parser.unreader.buf.getvalue() == b"GET /next"

@@ -583,3 +583,18 @@ def test_the_wrong_worker_does_not_start(worker: str, application: str, tmp_path
     variables = {"DJANGO_SETTINGS_MODULE": "tests.unit.server.site", "PYTHONPATH": os.pathsep.join(sys.path)}
     result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=60)
     assert f"Use the worker litefs_django.server.{application}.Worker." in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["wsgi", "asgi"])
+def test_an_old_gunicorn_does_not_start(kind: str, tmp_path: Path) -> None:
+    """The version is faked."""
+    config = tmp_path / "old.py"
+    config.write_text("import gunicorn\ngunicorn.version_info, gunicorn.__version__ = (26, 1, 0), '26.1.0'")
+    options = [f"--config={config}", f"--bind=unix:{tmp_path}/s", f"--worker-class=litefs_django.server.{kind}.Worker"]
+    command = [sys.executable, "-m", "gunicorn", *options, "never_imported"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    (error,) = result.stderr.strip().splitlines()
+    assert error.startswith("Error: The workers of litefs_django need gunicorn 27 or later, not 26.1.0. Run: ")
+    assert error.endswith('"gunicorn>=27"')
