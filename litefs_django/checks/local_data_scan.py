@@ -26,7 +26,7 @@ from litefs_django.checks.caches_sessions_uploads import (
 )
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings
+from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings, version_warnings
 from litefs_django.checks.setups import Setup, current_setup, is_shared
 from litefs_django.checks.threads import load_applications, thread_warnings
 from litefs_django.conf import site_conf
@@ -72,7 +72,7 @@ def local_data_warnings() -> list[CheckMessage]:
 def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
     """Return the system checks' warnings that a deploy shows. Django skips them, because LiteFS is disabled there."""
     load_applications()
-    warnings = [*dbbackup_warnings(), *thread_warnings()]
+    warnings = [*version_warnings(), *dbbackup_warnings(), *thread_warnings()]
     if not has_one_node:
         warnings += [*engine_warnings(), *package_warnings()]
     if has_several_processes:

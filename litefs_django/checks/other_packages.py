@@ -1,4 +1,4 @@
-"""Checks for packages that seem to work on LiteFS, but do not."""
+"""Checks for packages that seem to work on LiteFS, but do not, and for untested versions."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Warning
 
 from litefs_django.checks.base import also_check, cluster_settings, valid_settings
 from litefs_django.checks.setups import has_reads, is_shared, nodes_litefs
+from litefs_django.system.tested_versions import FIRST_UNTESTED, untested_packages
 
 
 @also_check("project", cluster_settings, deploy=True)
@@ -63,4 +64,15 @@ def dbbackup_warnings() -> Iterator[CheckMessage]:
             "django-dbbackup: with its own connectors for SQLite, dbrestore cannot restore a database on LiteFS.",
             hint="Remove the connector from the settings. litefs_django has one, which is the default.",
             id="litefs_django.W015",
+        )
+
+
+@also_check("project", valid_settings)
+def version_warnings() -> Iterator[CheckMessage]:
+    """Warn about each package whose internals may have changed since the tested versions (W026)."""
+    for name, version in untested_packages().items():
+        yield Warning(
+            f"{name} {version}: litefs_django uses internals of this package, and is not tested with this version.",
+            hint=f'Upgrade litefs_django, or require "{name}<{FIRST_UNTESTED[name]}".',
+            id="litefs_django.W026",
         )
