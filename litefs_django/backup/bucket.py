@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from http import HTTPStatus
-from itertools import chain
+from itertools import batched, chain
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -209,8 +209,7 @@ class Bucket:
 
     def delete(self, paths: Sequence[str]) -> None:
         count = _DELETED_AT_ONCE_IN_S3 if self._url.startswith("s3:") else _DELETED_AT_ONCE
-        for at in range(0, len(paths), count):
-            group = paths[at : at + count]
+        for group in batched(paths, count, strict=False):
             try:
                 with self._errors(group[0]):
                     obstore.delete(self._client(PART_SIZE if len(group) > 1 else 0), group)

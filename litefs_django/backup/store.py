@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlsplit, urlunsplit
@@ -176,8 +177,8 @@ class BackupStore:
 
 def in_parallel(work: Callable[[F], T], files: Sequence[F]) -> Iterator[T]:
     """Yield the result for each file, in order. One request after the other cannot keep up with a slow storage."""
-    for at in range(0, len(files), _READERS):
-        for running in [run_in_thread(partial(work, file)) for file in files[at : at + _READERS]]:
+    for group in batched(files, _READERS, strict=False):
+        for running in [run_in_thread(partial(work, file)) for file in group]:
             yield running.result()
 
 

@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import batched
 from pathlib import Path
 
 from litefs_django import node
@@ -97,8 +98,8 @@ class LocalFiles:
         An earlier process may have died before its commit was confirmed. A new commit confirms all before it.
         """
         self._store.change("add_marks", [])
-        for start in range(0, len(marks), _MARKS_PER_QUERY):
-            if not self._has_all(marks[start : start + _MARKS_PER_QUERY]):
+        for group in batched(marks, _MARKS_PER_QUERY, strict=False):
+            if not self._has_all(group):
                 raise OSError(errno.ESTALE, "the cluster has lost a part of it")
 
     def _has_all(self, marks: Sequence[str]) -> bool:

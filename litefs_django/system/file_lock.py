@@ -232,7 +232,7 @@ class _Queue:
         try:
             self._serve()
         finally:
-            # `_add` cannot ask Thread.is_alive(): after an exception in it, Python 3.11 takes the thread for dead.
+            # After an error, `_add` starts another thread.
             with self._lock:
                 if self._thread is threading.current_thread():
                     self._thread = None

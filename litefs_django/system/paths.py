@@ -13,7 +13,7 @@ from pathlib import Path
 def exists(path: Path) -> bool:
     """Return False if there is no such file. Raise OSError if that is unknown, as on a failing disk or a dead mount.
 
-    Since Python 3.14, Path.exists() returns False after any error.
+    Path.exists() returns False after any error.
     """
     try:
         os.stat(path)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import signal
-import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -79,7 +78,7 @@ def _set_group_niceness(niceness: int) -> None:
 
 def count_processors() -> int:
     """Return the machine's count, unless the process is pinned to fewer, or its container has a lower limit."""
-    count = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     with suppress(OSError, ValueError):  # there is no such file, or the quota is "max"
         quota, period = map(int, _CPU_LIMIT.read_text().split())
         count = min(count, math.ceil(quota / period))

@@ -27,8 +27,7 @@ _audit_hooks: list[str] = []
 
 def start() -> None:
     with warnings.catch_warnings(action="ignore"):  # of deprecated modules
-        # Public modules first: asyncio of Python 3.11 breaks if _asyncio is imported before it.
-        for name in sorted(sys.stdlib_module_names, reverse=True):
+        for name in sorted(sys.stdlib_module_names):
             _import_all(name)
     for name, module in list(sys.modules.items()):
         if _is_standard(name):

@@ -61,7 +61,7 @@ class Authority:
             self._builder(self._key)
             .subject_name(self._name)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_SIGNS_CERTIFICATES, critical=True)  # required by the default context of Python 3.13
+            .add_extension(_SIGNS_CERTIFICATES, critical=True)  # required by Python's default context
             .sign(self._key, None)
         )
 

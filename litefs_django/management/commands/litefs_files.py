@@ -131,10 +131,7 @@ def _as_directory(argument: str) -> Iterator[Path]:
 
 
 def _extract_input(directory: str) -> None:
-    """Extract the tar archive on the standard input. Raise CommandError if it has anything but files and directories.
-
-    Before Python 3.11.4, extractall() would follow links out of the directory.
-    """
+    """Extract the tar archive on the standard input. Raise CommandError unless it has only files and directories."""
     try:
         with tarfile.open(fileobj=sys.stdin.buffer, mode="r|*") as archive:
             for member in archive:

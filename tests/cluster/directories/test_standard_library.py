@@ -146,7 +146,7 @@ sys.addaudithook(lambda event, arguments: None)
 print(*stdlib_watch.changes(), sep="\\n")
 """
     found = subprocess.check_output([*PYTHON, START + program], cwd=ROOT, text=True).splitlines()
-    assert [name.replace("._local", "") for name in found] == [  # Python 3.13 has pathlib._local
+    assert found == [
         "audit hook of __main__",
         "http.client._MAXHEADERS",
         "logging._logRecordFactory",

@@ -112,7 +112,7 @@ import multiprocessing, sys, warnings
 from django.conf import settings
 # Threads of SQLite's helper, where Python warns of the fork that Django makes.
 warnings.simplefilter("ignore", DeprecationWarning)
-# With another method, the default since Python 3.14, Django copies the clones into memory.
+# With Python's default method, Django copies the clones into memory.
 multiprocessing.set_start_method("fork")
 sys.path.insert(0, {directory!r})
 settings.DATABASES["default"].setdefault("TEST", {{}})["NAME"] = {name!r}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -15,8 +14,6 @@ from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.library import raw
 from tests.support.locks import commit_lock, held
-
-_ALL = -1 if sys.version_info < (3, 13) else 1000  # later versions of sqlite3 refuse a negative size
 
 NAMES = "SELECT name FROM cluster_author ORDER BY id"
 RETURNING = "UPDATE cluster_author SET name = name RETURNING name"
@@ -49,7 +46,7 @@ def fetched_with(sql: str) -> Callable[[sqlite3.Connection], object]:
         cursor.execute(sql)
         rows = [cursor.fetchone(), cursor.fetchmany(), cursor.fetchmany(3), cursor.fetchmany(size=1), next(cursor)]
         cursor.arraysize = 3
-        rows += [cursor.fetchmany(), cursor.fetchmany(size=_ALL), cursor.fetchall()]
+        rows += [cursor.fetchmany(), cursor.fetchmany(size=1000), cursor.fetchall()]
         return rows
 
     return fetch

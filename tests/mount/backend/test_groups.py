@@ -390,13 +390,6 @@ def test_a_function_from_a_patch_of_djangos_backend(groups: Groups, monkeypatch:
     assert sql("INSERT INTO cluster_author (name) VALUES (lower('Ä')) RETURNING name")() == [("ä",)]
 
 
-def test_django_is_loaded_from_bytecode(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.11 then has several objects for b"1", whose methods are not equal."""
-    monkeypatch.setitem(sqlite3.converters, "BOOL", bytes(bytearray(b"1")).__eq__)
-    before = groups.txid()
-    assert (groups.run(create("a"), create("b")), groups.txid() - before) == ([None, None], 1)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "takes_part"),

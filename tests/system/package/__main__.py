@@ -21,7 +21,7 @@ from tests.support.machine import ROOT
 from tests.system.package.description import for_pypi
 from tests.system.package.licences import licences
 
-# LiteFS is static: it needs neither C library. pip of Python 3.11 and later knows all of these (PEP 600, PEP 656).
+# LiteFS is static: it needs neither C library. pip knows all of these (PEP 600, PEP 656).
 PLATFORMS = "manylinux_2_17_{0}.manylinux2014_{0}.musllinux_1_1_{0}"
 
 

@@ -15,7 +15,7 @@ def test_a_file_system_that_does_not_tell_its_size_is_not_full() -> None:
 
 
 class TestInaccessible:
-    """Before Python 3.14, pathlib raises for a name that is too long, as for EACCES, which root never gets."""
+    """A name that is too long stands for EACCES, which root never gets."""
 
     @pytest.mark.parametrize("may_be_link", [True, False])
     def test_directory(self, tmp_path: Path, may_be_link: bool) -> None:

@@ -17,7 +17,7 @@ from tests.unit.backup.simulation import Node
 
 
 def test_inaccessible_directory(tmp_path: Path) -> None:
-    """Before Python 3.14, pathlib raises for a name that is too long, as for EACCES, which root never gets."""
+    """A name that is too long stands for EACCES, which root never gets."""
     (finding,) = check(f"file://{tmp_path}/{'x' * 256}")
     assert finding.level == "error"
     assert finding.message.endswith("is not accessible (File name too long).")

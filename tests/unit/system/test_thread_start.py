@@ -1,4 +1,4 @@
-"""A signal handler's exception in Thread.start(). Only Python 3.14 and later can leave a lock taken there."""
+"""A signal handler's exception in Thread.start(). It can leave a lock taken there."""
 
 from __future__ import annotations
 

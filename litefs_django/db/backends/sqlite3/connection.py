@@ -25,9 +25,6 @@ from litefs_django.system.interrupts import run_locked, run_with_cleanup
 _create_cursor: Any = sqlite3.Connection.cursor
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
 
-# The value of sqlite3.LEGACY_TRANSACTION_CONTROL, which Python 3.11 lacks.
-_LEGACY_TRANSACTION_CONTROL = -1
-
 # Methods that change the connection itself. The end of this module wraps each of them with `_customizing`.
 _CUSTOMIZING = (
     "create_aggregate",
@@ -114,8 +111,8 @@ class GuardedConnection(ConnectionGuards):
 
     @property
     def autocommit(self) -> int:
-        """Always the mode in which `isolation_level` decides. The other modes of Python 3.12 commit without `run`."""
-        return _LEGACY_TRANSACTION_CONTROL
+        """Always the mode in which `isolation_level` decides. The other modes commit without `run`."""
+        return sqlite3.LEGACY_TRANSACTION_CONTROL
 
     @autocommit.setter
     def autocommit(self, value: object) -> None:
@@ -243,6 +240,6 @@ def _customizing(method: Any) -> Any:
 
 
 for _name in _CUSTOMIZING:
-    # Some of the methods depend on the version and the build of Python.
+    # Some of the methods depend on the build of Python.
     if hasattr(sqlite3.Connection, _name):
         setattr(GuardedConnection, _name, _customizing(getattr(sqlite3.Connection, _name)))

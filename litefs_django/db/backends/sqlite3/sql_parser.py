@@ -169,9 +169,6 @@ def _find_arguments(refused: int, parse: Callable[[sqlite3.Connection], object])
     """Call `parse` with an empty database, and return the arguments of the action `refused`. Ignore SQLite's errors.
 
     The authorizer gets the arguments, and forbids to run the statement (sqlite3_set_authorizer).
-
-    This must not be a @contextmanager. On Python 3.12 and early releases of 3.13, an error that a generator suppresses
-    stays in a reference cycle. Its traceback would keep the site's cursor and statement open until a collection.
     """
     found: list[tuple[Any, ...]] = []
 

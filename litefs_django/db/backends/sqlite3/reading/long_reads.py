@@ -127,7 +127,7 @@ class OpenReads:
     def _open_cursors(self) -> list[tuple[Any, float]]:
         """Return the cursors that are not canceled, with the time of their last statement."""
         found = []
-        # In Python 3.11, garbage collection can change the dictionary during the loop.
+        # Garbage collection can change the dictionary during the loop.
         for reference, executed in self.cursors.copy().items():
             cursor = reference()
             if cursor is not None and not cursor.is_canceled:

@@ -160,7 +160,7 @@ class GroupQueue:
         """Add the statement, and start the queue's thread if necessary. Return False if that is impossible."""
         if self._thread is None:
             # An empty context keeps the thread from inheriting the current request.
-            thread = threading.Thread(target=Context().run, args=[self._run], name="litefs-groups", daemon=True)
+            thread = threading.Thread(target=self._run, name="litefs-groups", daemon=True, context=Context())
             try:
                 start_thread(thread)
             except RuntimeError:  # too many threads, or the interpreter is shutting down
@@ -181,8 +181,7 @@ class GroupQueue:
         try:
             self._serve()
         finally:
-            # `_add` cannot use Thread.is_alive(): after an exception in that method, Python 3.11 takes the thread for
-            # dead.
+            # After an error, `_add` starts another thread.
             with self._lock:
                 if self._thread is threading.current_thread():
                     self._thread = None
