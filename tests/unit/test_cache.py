@@ -11,6 +11,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import OperationalError, connection
+from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
@@ -23,7 +24,9 @@ pytestmark = pytest.mark.django_db
 
 
 def make_cache(**options: int) -> DatabaseCache:
-    call_command("createcachetable", "counters")
+    configured = {"BACKEND": "litefs_django.cache.DatabaseCache", "LOCATION": "counters"}
+    with override_settings(CACHES={"default": configured}):
+        call_command("createcachetable")
     return DatabaseCache("counters", {"OPTIONS": options})
 
 

@@ -22,7 +22,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models.signals import post_migrate, pre_migrate
-from django.test import TestCase
+from django.test import TestCase, override_settings
 from django.utils import timezone
 from pytest_django import DjangoDbBlocker
 
@@ -209,7 +209,9 @@ def test_the_graph_follows_the_loaded_migrations() -> None:
 
 
 def test_the_database_cache(plain: Any) -> None:
-    call_command("createcachetable", "entries")
+    configured = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "entries"}
+    with override_settings(CACHES={"default": configured}):
+        call_command("createcachetable")
     cache: Any = DatabaseCache("entries", {"OPTIONS": {"MAX_ENTRIES": 1, "CULL_FREQUENCY": 2}})
     assert (cache._table, cache._max_entries) == ("entries", 1)
     with spy(DatabaseCache, "_base_set") as write:
