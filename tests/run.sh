@@ -37,10 +37,21 @@ is_debian() {
     grep -qsx ID=debian /etc/os-release
 }
 
-# Prints the first Python that can make a virtual environment. tox.ini prefers the versions in the same order.
+is_supported() {
+    "$1" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
+}
+
+# Prints the first supported Python that can make a virtual environment, or else an older one, which can install uv.
+# tox.ini prefers the versions in the same order.
 find_python() {
-    for python in python3.14 python3.15 python3.13 python3.12 python3.11 python3 /usr/bin/python3; do
-        if "$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+    for python in python3.14 python3.15 python3; do
+        if is_supported "$python"; then
+            echo "$python"
+            return
+        fi
+    done
+    for python in python3 /usr/bin/python3; do
+        if "$python" -c 'import ensurepip' 2>/dev/null; then
             echo "$python"
             return
         fi
@@ -89,13 +100,13 @@ find_missing() {
 find_missing_for_tox() {
     python=$(find_python)
     if [ -z "$python" ]; then
-        lacks "Python 3.11 or later, with venv" python3-venv
+        lacks "Python 3, with venv" python3-venv
     elif [ "$python" = python3.15 ]; then
         # lz4 has no wheel for it yet.
         needs gcc gcc
         [ -e /usr/include/stdio.h ] || lacks "the headers of the C library" libc6-dev
     fi
-    # Go verifies its downloads with them. Other systems have them at other paths.
+    # Go and uv verify their downloads with them. Other systems have them at other paths.
     if is_debian && [ ! -s /etc/ssl/certs/ca-certificates.crt ]; then
         lacks "the certificates for HTTPS" ca-certificates
     fi
@@ -132,18 +143,33 @@ install_missing() {
     ' sh $packages </dev/null || fail "The installation has failed. As root, run: apt-get install$packages"
 }
 
+# Replaces `python` by uv's build of the version in .python-version, which stays inside of this clone.
+install_python() {
+    version=$(cat .python-version)
+    echo "Installing Python $version in .tox/.python, with uv"
+    "$python" -m venv --clear .venv
+    .venv/bin/python -m pip install --quiet --only-binary :all: 'uv>=0.14'
+    directory=$PWD/.tox/.python
+    UV_PYTHON_INSTALL_DIR=$directory .venv/bin/uv python install --quiet --no-bin --system-certs "$version" ||
+        fail "uv cannot install Python $version. Put python$version on PATH, or set UV_PYTHON_INSTALL_MIRROR."
+    python=$(UV_PYTHON_INSTALL_DIR=$directory .venv/bin/uv python find --managed-python --system "$version")
+}
+
 install_tox() {
     for directory in . .venv .tox; do
         if [ -e "$directory" ] && [ ! -w "$directory" ]; then
             fail "This user may not write to $PWD/$directory. As root, run: chown -R $(id -un) '$PWD'"
         fi
     done
-    if .venv/bin/python -m tox --version >/dev/null 2>&1; then
+    if is_supported .venv/bin/python && .venv/bin/python -m tox --version >/dev/null 2>&1; then
         return
     fi
+    is_supported "$python" || install_python
     echo "Installing tox in .venv"
     # An earlier attempt without python3-venv has left a directory without pip.
-    .venv/bin/python -m pip --version >/dev/null 2>&1 || "$python" -m venv --clear .venv
+    if ! is_supported .venv/bin/python || ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
+        "$python" -m venv --clear .venv
+    fi
     .venv/bin/python -m pip install --quiet tox
 }
 

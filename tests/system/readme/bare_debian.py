@@ -12,10 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from litefs_django.litefs.install import build
+from tests.support import python_builds
 from tests.support.machine import ROOT
 from tests.system.deploy.machines import bare_image, in_own_cgroups, make_fuse_device, run
 
 SOURCES = "/home/user/my sources"
+_PYTHONS = "/opt/pythons"
 _USER_ID = 1000
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 _APT_OPTIONS = ("Acquire::http", "Acquire::https", "Acquire::Check-Date", "Acquire::Check-Valid-Until")
@@ -45,7 +47,7 @@ class BareDebian:
         make_fuse_device(directory / "fuse")
         self._copy_sources()
         self._add_user()
-        self._variables = self._use_own_indexes()
+        self._variables = self._use_own_indexes() | self._offer_python()
 
     def path(self, path: str) -> Path:
         return self.root / path.removeprefix("/")
@@ -82,6 +84,12 @@ class BareDebian:
             shutil.copy(pip["cert"], self.path("/etc/pip.pem"))
             variables["PIP_CERT"] = "/etc/pip.pem"
         return variables
+
+    def _offer_python(self) -> dict[str, str]:
+        """Return the variable with which uv installs conda-forge's Python. Its own builds are in no package index."""
+        version = python_builds.VERSIONS[(ROOT / ".python-version").read_text().strip()]
+        downloads = python_builds.publish(self.path(_PYTHONS), version, seen_as=Path(_PYTHONS))
+        return {"UV_PYTHON_DOWNLOADS_JSON_URL": f"{_PYTHONS}/{downloads.name}"}
 
     def share_go_caches(self) -> None:
         """Let root's build of LiteFS use what this machine has downloaded and compiled."""

@@ -26,7 +26,7 @@ def debian() -> int:
 @pytest.fixture
 def bare(debian: int) -> Iterator[BareDebian]:
     require("only root can start containers" if os.geteuid() else None)
-    for program in ("mmdebstrap", "systemd-nspawn"):
+    for program in ("micromamba", "mmdebstrap", "systemd-nspawn"):
         require_program(program)
     with directory_for_disks() as directory:
         yield BareDebian(directory, debian)
@@ -59,16 +59,20 @@ def test_the_demo_as_root(bare: BareDebian) -> None:
 def test_the_set_up_with_sudo(bare: BareDebian) -> None:
     # `python3 -m venv` leaves this behind if python3-venv is missing.
     bare.run("mkdir -p .venv/bin && ln -s /usr/bin/python3 .venv/bin/python", user="user")
-    result = bare.run(SET_UP, user="user")
-    assert result.code == 0
-    assert {"fuse3", "python3-venv", "sqlite3"} <= announced(result) <= bare.packages()
+    failed = bare.run(f"UV_PYTHON_DOWNLOADS=never {SET_UP}", user="user")
+    assert failed.code == 1
+    assert failed.output.splitlines()[-1].startswith("uv cannot install Python 3.14. Put python3.14 on PATH")
+    assert {"fuse3", "python3-venv", "sqlite3"} <= announced(failed) <= bare.packages()
+
+    assert bare.run(SET_UP, user="user").code == 0
+    assert bare.run(".tox/machine/bin/python --version", user="user").output.startswith("Python 3.14.")
     assert {path.lstat().st_uid for path in bare.sources.rglob("*")} == {bare.sources.stat().st_uid}
     assert bare.path("/etc/mtab").is_symlink()  # or the user could not unmount
 
     bare.remove_sudo()
     again = bare.run(SET_UP, user="user")
     assert again.code == 0
-    assert not announced(again)
+    assert "Installing" not in again.output
 
     # Without the script, tox installs no package, and ends before its other environments.
     bare.path("/usr/bin/fusermount3").unlink()
@@ -86,8 +90,8 @@ def test_refusals(bare: BareDebian) -> None:
     assert_refused(bare, DEMO, "apt-get install", "fuse3", "python3-venv", user="user")
 
     bare.path("/usr/lib/os-release").write_text("ID=fedora\n")
-    assert_refused(bare, DEMO, "Python 3.11", "fusermount3", user="root")
-    assert_refused(bare, TEST, "Python 3.11", "fusermount3", "sqlite3", user="root")
+    assert_refused(bare, DEMO, "Python 3", "fusermount3", user="root")
+    assert_refused(bare, TEST, "Python 3", "fusermount3", "sqlite3", user="root")
 
     bare.options.append("--drop-capability=CAP_SYS_ADMIN")
     assert_refused(bare, TEST, "--cap-add SYS_ADMIN", user="root")
