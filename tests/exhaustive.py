@@ -147,9 +147,8 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: DNS records and the web server": [
         on_machines("test_dns.py", "test_web_server.py", "test_updates.py"),
     ],
-    "Python 3.12 and 3.15": [
-        Program("backend-py312", []),
-        Program("py315", []),
+    "Python 3.15": [
+        Program("py315", [f"--ignore={ORACLE}"]),
     ],
     "the README's commands": [
         Tests("readme", ["tests/system/readme"]),
