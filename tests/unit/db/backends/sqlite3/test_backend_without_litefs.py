@@ -96,9 +96,14 @@ def test_with_enabled_false_the_file_lies_beside_the_project(tmp_path: Path, nam
 
 
 TESTS = """
+import django, multiprocessing
 from django.contrib.auth.models import User
 from django.db import connection
 from django.test import TestCase
+
+# With Python's default method, Django 5.2 cannot clone its own SQLite databases either.
+if django.VERSION < (6,):
+    multiprocessing.set_start_method("fork", force=True)
 
 class Tests(TestCase):
     def test_write(self):
