@@ -111,6 +111,14 @@ def nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
 
 
 @pytest.fixture(scope="session")
+def django_db_setup() -> None:
+    """Create no test database. Modules that need one import the fixture of unit/database.py.
+
+    pytest-django's own fixture would keep "default" in memory for all later tests of this process.
+    """
+
+
+@pytest.fixture(scope="session")
 def litefs_binary() -> Path:
     """A verified LiteFS v0.5.14."""
     return litefs()

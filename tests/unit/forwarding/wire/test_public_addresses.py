@@ -62,7 +62,8 @@ def tried(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     hosts: list[str] = []
 
     def refuse(host: str) -> None:
-        hosts.append(host)
+        if host != "127.0.0.1":  # a thread of an earlier test may still ask its node
+            hosts.append(host)
         raise ConnectionRefusedError("refused")
 
     monkeypatch.setattr(socket, "create_connection", lambda address, timeout: refuse(address[0]))
