@@ -33,7 +33,7 @@ def untested_packages() -> dict[str, str]:
             installed = metadata.version(name) or ""
             release = Version(installed).release
         except (metadata.PackageNotFoundError, InvalidVersion, FileNotFoundError, KeyError):
-            # It is not installed, or an interrupted installation has left no version.
+            # The package is missing, or an interrupted installation has left no version.
             continue
         if release >= Version(limit).release:
             untested[name] = installed
