@@ -162,7 +162,7 @@ class Parser(CommandParser):
         value = SUBCOMMANDS[word].value
         if value is None or value.nargs != REMAINDER:
             return parser.parse_args(arguments, defaults)
-        # Python 3.11 would also look for abbreviations of our options in the remainder.
+        # argparse would keep a leading "--" in the remainder.
         own, remainder = _split_at_first_word(arguments)
         parsed = parser.parse_args(own, defaults)
         setattr(parsed, value.dest, remainder)

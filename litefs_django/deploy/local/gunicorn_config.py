@@ -1,4 +1,4 @@
-"""gunicorn's settings for a local node. An older gunicorn ignores those that it lacks."""
+"""gunicorn's settings for a local node."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def find_requirements(project: Path) -> Requirements:
     root, path = dependency_files.choose(project)
     if path is None:  # as after startproject
         warning = "The project lists no dependencies, so the machines get only Django. Write a requirements.txt."
-        return Requirements(root=root, lines=["django~={}.{}.0".format(*django.VERSION)], warnings=[warning])
+        return Requirements(root=root, lines=["django~={}.{}.0".format(*django.VERSION[:2])], warnings=[warning])
     pyproject = Pyproject(root)
     used = {path.resolve()}
     lines, constraints = dependency_files.read(root, path, used)

@@ -81,7 +81,7 @@ def _move_in(places: Places, directory: str, files: Iterable[tuple[str, str, Pat
     """Move files into a kept directory, given their release, name and path. They replace none."""
     kept = (places.kept / directory).resolve()
     for id, name, path in files:
-        is_placed = place(path, kept / Path(name).relative_to("site", directory))
+        is_placed = place(path, kept / Path(name).relative_to(Path("site", directory)))
         if not is_placed:
             store(path, places.conflicts / id, name)
         path.parent.chmod(0o700)

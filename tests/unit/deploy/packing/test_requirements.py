@@ -62,7 +62,7 @@ def test_an_own_extra_for_one_platform(tmp_path: Path, platform: str, lines: lis
 
 def test_without_requirements(tmp_path: Path) -> None:
     found = find_requirements(tmp_path)
-    assert found.lines == ["django~={}.{}.0".format(*django.VERSION)]
+    assert found.lines == ["django~={}.{}.0".format(*django.VERSION[:2])]
     assert "Write a requirements.txt" in found.warnings[0]
 
 
