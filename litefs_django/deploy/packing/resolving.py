@@ -36,11 +36,10 @@ from litefs_django.deploy.packing.pip_format import (
 )
 from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.uv_runner import Conflict, Uv
+from litefs_django.system.tested_versions import FIRST_UNTESTED
 
-# The first versions that the tests do not run. Our workers extend their internals (tests/unit/contracts/README.md).
-# Before 1.0, each minor version counts as a major one: uvicorn 0.36 has removed a method that its worker called.
-SERVER_LIMITS = ("gunicorn<28", "uvicorn<0.60", "uvicorn-worker<0.5")
-_WSGI_SERVER = ("gunicorn>=21.2",)  # gunicorn 20 needs pkg_resources, which is gone
+SERVER_LIMITS = tuple(f"{name}<{FIRST_UNTESTED[name]}" for name in ("gunicorn", "uvicorn", "uvicorn-worker"))
+_WSGI_SERVER = ("gunicorn>=27",)
 _ASGI_SERVER = (*_WSGI_SERVER, "uvicorn[standard]>=0.23", "uvicorn-worker>=0.2")
 # All machines. uv writes this marker in the same order.
 _LINUX = "implementation_name == 'cpython' and platform_python_implementation == 'CPython' and sys_platform == 'linux'"
